@@ -25,12 +25,12 @@ use crate::tasks::workers::Workers;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs all tasks. Returns only on discovering that disaster recovery rebuilt the cluster without this node.
-pub(super) async fn run(
+pub(super) fn run(
     service: Arc<Service>,
     fs: impl Fs,
     log_reserve: Reserve,
     wait_reason: WaitReasonSender,
-) -> Superseded {
+) -> BoxFuture<'static, Superseded> {
     let Parts { local, connector, forwarder, profile, files, shared, .. } = service.parts();
     let search = SurvivorSearch {
         connector: Arc::clone(connector),
@@ -42,11 +42,13 @@ pub(super) async fn run(
         remedies: profile.remedies(),
         learner: shared.recovered_learner.clone(),
     };
-    tokio::select! {
-        biased;
-        ended = search.run() => ended,
-        never = run_tasks(service, fs, log_reserve, wait_reason) => match never {},
-    }
+    Box::pin(async move {
+        tokio::select! {
+            biased;
+            ended = search.run() => ended,
+            never = run_tasks(service, fs, log_reserve, wait_reason) => match never {},
+        }
+    })
 }
 
 async fn run_tasks(
@@ -79,7 +81,7 @@ async fn run_tasks(
         boxed(upgrade::run(Arc::clone(&service))),
         boxed(clock::run(clock.clone(), node.clone(), *election_timeout)),
         boxed(service.run_retention()),
-        boxed(health.run(node.clone(), watches.clone(), *election_timeout)),
+        boxed(health.run(node.clone(), watches.clone(), &shared.activity, *election_timeout)),
         // Spawn the watch notifier as its own task. It wakes for every applied batch, and if it ran inline, each wakeup
         // would also poll all the futures that enclose this set.
         boxed(Workers::default().run(watches.clone().run(node.clone(), workers.clone()))),

@@ -48,7 +48,7 @@ pub(crate) use error::explain;
 pub(crate) use etcd_dir::{check_takeover, preflight};
 
 use crate::backup::continuous::{Archiver, BackupHost};
-use crate::config::{BackupConfig, NodeConfig, port_zero};
+use crate::config::{BackupConfig, NodeConfig, PolicyConfig, port_zero};
 use crate::limits::QUIET_START_TIME;
 use crate::memory::{Limit, Memory};
 use crate::node::bootstrap::{Introduction, LONE_FOUNDER_WAIT, Superseded, WaitReasonSender};
@@ -226,11 +226,11 @@ fn new_server(
     service: &Arc<Service>,
     (client, metrics): (Box<dyn Listener>, Option<Box<dyn Listener>>),
     limits: ConnectionLimits,
-    policy: Policy,
+    policy: PolicyConfig,
 ) -> Server {
     let context = ServerContext { service: Arc::clone(service), stopping: service.parts().stopping.clone() };
     let monitoring = metrics.map(|listener| Monitoring::new(listener, limits.monitors));
-    Server::new(context, client, limits.clients, limits.overflow, policy, monitoring)
+    Server::new(context, client, limits.clients, limits.overflow, Policy::new(policy), monitoring)
 }
 
 impl<F: Fs> Daemon<F> {
@@ -248,9 +248,8 @@ impl<F: Fs> Daemon<F> {
         let (budget, memory) = start_memory(&mut config, &dir, &workers)?;
         let limits = ConnectionLimits::from_rlimit(config.network.max_clients, &config.network.listen_urls());
         let mut probes = probe_responder(&config, &wait_reason, limits);
-        let peer_port = (&ports.network, &mut *ports.peer);
-        let prepare =
-            PreparedNode::prepare(host, &config, &dir, peer_port, &channels.0, (&wait_reason, &memory));
+        let peer = (&ports.network, &mut *ports.peer);
+        let prepare = PreparedNode::prepare(host, &config, &dir, peer, &channels.0, (&wait_reason, &memory));
         let PreparedNode { directory, opened, local, profile, transport, ancestors, access, preloaded } =
             probes.during(&mut *ports.client, &mut metrics, prepare).await?;
         let journal = config.backup.is_some().then(|| new_journal(host, &config, &memory));
@@ -299,11 +298,9 @@ impl<F: Fs> Daemon<F> {
             tls: ports.network.tls(),
             backup: archiver.as_ref().map(Archiver::health),
         }));
-        let server =
-            new_server(&service, probes.hand_over(ports.client, metrics), limits, Policy::new(config.policy));
+        let server = new_server(&service, probes.hand_over(ports.client, metrics), limits, config.policy);
         let peers = calls::Server::start(streams, Arc::clone(&service));
-        let background =
-            Box::pin(background::run(service.clone(), directory.fs().clone(), log_reserve, wait_reason));
+        let background = background::run(service.clone(), directory.fs().clone(), log_reserve, wait_reason);
         let daemon = Self { node, task, server, stopping, service, background, peers, archiver, directory };
         daemon.await_bootstrap().await
     }

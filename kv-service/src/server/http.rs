@@ -12,4 +12,4 @@ mod top;
 mod ui;
 
 pub(super) use connection::{Sniffed, Version, serve, serve_with};
-pub(crate) use http2::Resources;
+pub(crate) use http2::{Resources, first_method};

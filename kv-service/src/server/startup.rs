@@ -155,13 +155,17 @@ async fn wait_until_answerable(
         if is_http2 {
             timeout(FIRST_REQUEST_TIMEOUT, await_request(stream, bytes)).await.map_err(io::Error::from)??;
         }
-    } else if !matches!(&first, b"GET " | b"HEAD" | b"OPTI") {
-        let mut wait_reason = settings.wait_reason.clone();
-        tokio::select! {
-            biased;
-            _ = wait_reason.wait_for(Option::is_some) => {}
-            arrival = await_request(stream, bytes), if is_http2 => arrival?,
-        }
+        return Ok(protocol);
+    }
+    let mut wait_reason = settings.wait_reason.clone();
+    let is_probe = tokio::select! {
+        biased;
+        _ = wait_reason.wait_for(Option::is_some) => return Ok(protocol),
+        method = await_request(stream, bytes), if is_http2 => method?.is_safe(),
+        () = ready(()), if !is_http2 => matches!(&first, b"GET " | b"HEAD" | b"OPTI"),
+    };
+    if !is_probe {
+        _ = wait_reason.wait_for(Option::is_some).await;
     }
     Ok(protocol)
 }
@@ -200,24 +204,19 @@ async fn read_more(stream: &mut BoxStream, bytes: &mut BytesMut) -> io::Result<(
     }
 }
 
-/// Reads an HTTP/2 connection up to its first `HEADERS` frame. A health probe sends that frame immediately, whereas a
-/// gRPC channel first waits for the server's `SETTINGS`.
-async fn await_request(stream: &mut BoxStream, bytes: &mut BytesMut) -> io::Result<()> {
-    const PREFACE_BYTES: usize = 24;
-    const FRAME_HEAD_BYTES: usize = 9;
-    const HEADERS: u8 = 1;
-    const MAX_BYTES: usize = 4 << 10;
-    let mut frame_offset = PREFACE_BYTES;
-    while frame_offset < MAX_BYTES {
-        match bytes.get(frame_offset..frame_offset + FRAME_HEAD_BYTES) {
-            Some([_, _, _, HEADERS, ..]) => return Ok(()),
-            Some(head) => {
-                frame_offset += FRAME_HEAD_BYTES + u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize
-            }
-            None => read_more(stream, bytes).await?,
+/// Reads an HTTP/2 connection up to its first request, and returns the method. A health probe sends its request
+/// immediately, whereas a gRPC channel first waits for the server's `SETTINGS`.
+async fn await_request(stream: &mut BoxStream, bytes: &mut BytesMut) -> io::Result<Method> {
+    const MAX_BYTES: usize = 32 << 10;
+    loop {
+        if let Some(method) = http::first_method(bytes) {
+            return Ok(method);
         }
+        if bytes.len() > MAX_BYTES {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        read_more(stream, bytes).await?;
     }
-    Err(io::ErrorKind::InvalidData.into())
 }
 
 fn respond(request: &Request<Incoming>, reason: String) -> Response<Outgoing> {
@@ -239,4 +238,43 @@ fn respond(request: &Request<Incoming>, reason: String) -> Response<Outgoing> {
     };
     *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::duplex;
+
+    use super::*;
+
+    /// A preface, and a `HEADERS` frame with the path `/` and a method from HPACK's static table.
+    fn http2(method: u8) -> Vec<u8> {
+        [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &[0, 0, 3, 1, 4, 0, 0, 0, 1, 0x84, method, 0x86][..]].concat()
+    }
+
+    #[tokio::test]
+    async fn only_probes_are_answered_until_there_is_a_reason_to_refuse_the_others() {
+        let (get, post) = (http2(0x82), http2(0x83));
+        let channel = &get[..24];
+        let cases = [
+            (&b"GET /"[..], true),
+            (&get, true),
+            (b"POST /", false),
+            (&post, false),
+            (channel, false),
+            (&PREAMBLE, false),
+        ];
+        for (sent, is_probe) in cases {
+            let (reason, wait_reason) = watch::channel(None);
+            let settings =
+                Settings { name: String::new(), wait_reason, max_clients: 0, refuses_channels: false };
+            let (mut client, server) = duplex(1024);
+            client.write_all(sent).await.unwrap();
+            let (mut stream, mut bytes) = (Box::new(server) as BoxStream, BytesMut::new());
+            let mut is_answered =
+                || wait_until_answerable(&mut stream, &mut bytes, &settings).now_or_never().is_some();
+            assert_eq!(is_answered(), is_probe, "{sent:?}");
+            reason.send_replace(Some("no memory".to_owned()));
+            assert!(is_answered(), "{sent:?}");
+        }
+    }
 }

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::Service;
 use crate::limits::{APPLY_CHECK_INTERVAL, NO_LEADER_TIMEOUT};
 use crate::node::health::{NetworkFault, StallDetector, stall_timeout};
-use crate::store::Store;
+use crate::store::{Activity, Store};
 use crate::tasks::notifier::Notifier;
 
 /// The node's current health problems.
@@ -58,23 +58,36 @@ impl Health {
     }
 
     /// Keeps the node's condition up to date. Returns when the node has stopped.
-    pub(crate) async fn run(self, node: NodeHandle<Store>, watches: Notifier, election_timeout: Duration) {
+    pub(crate) async fn run(
+        self,
+        node: NodeHandle<Store>,
+        watches: Notifier,
+        activity: &Activity,
+        election_timeout: Duration,
+    ) {
         let timeout = NO_LEADER_TIMEOUT.max(3 * election_timeout);
         let leader = self.monitor_leader(&node, 2 * election_timeout, timeout);
         let progress = self.monitor_progress(&node, &watches, timeout.max(6 * election_timeout));
-        tokio::join!(leader, progress, self.monitor_pending_entries(&node, election_timeout));
+        tokio::join!(leader, progress, self.monitor_pending_entries(&node, activity, election_timeout));
     }
 
     /// Detects entries that stay unapplied for too long. If the disks of a majority hang, this is the only symptom,
     /// because reads need no disk and still succeed.
-    async fn monitor_pending_entries(&self, node: &NodeHandle<Store>, election_timeout: Duration) {
+    async fn monitor_pending_entries(
+        &self,
+        node: &NodeHandle<Store>,
+        activity: &Activity,
+        election_timeout: Duration,
+    ) {
         let mut detector = StallDetector::new(APPLY_CHECK_INTERVAL, election_timeout);
+        let mut loaded = activity.memory.loaded_bytes();
         while let Some(status) = node.status().await {
             let applied = status.applied.index;
-            // Installing a snapshot takes as long as the store is large, and is no sign of a fault.
-            let is_installing = status.raft.is_receiving_snapshot || applied < status.raft.snapshot.index;
-            let is_stalled =
-                detector.check(applied, if is_installing { applied } else { status.raft.last.index });
+            // Installing a snapshot takes long in a large store, and is a fault only if the load stops advancing.
+            let loaded_before = std::mem::replace(&mut loaded, activity.memory.loaded_bytes());
+            let is_installing = status.raft.is_receiving_snapshot || loaded != loaded_before;
+            let target = if is_installing { applied } else { status.raft.last.index };
+            let is_stalled = detector.check(applied, target);
             self.update(|condition| {
                 condition.stalled_at = is_stalled.then_some(applied);
                 condition.network_fault = NetworkFault::detect(&status.raft, is_stalled);

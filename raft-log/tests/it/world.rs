@@ -403,11 +403,7 @@ impl World {
                 let through = self.floor.index;
                 self.log_mut().log.compact(through);
             }
-            Step::Cover(keep) => {
-                self.settle()?;
-                self.floor = entry_before_last(keep);
-                self.raft = Some(Options { retained_entries: 0, ..Options::default() });
-            }
+            Step::Cover(keep) => self.cover(entry_before_last(keep))?,
             Step::Settle => self.settle()?,
             Step::Mark => {
                 self.settle()?;
@@ -419,6 +415,13 @@ impl World {
             }
             _ => self.step_on_disk(step, &state)?,
         }
+        Ok(())
+    }
+
+    fn cover(&mut self, last: EntryId) -> CheckResult {
+        self.settle()?;
+        self.floor = last;
+        self.raft = Some(Options { retained_entries: 0, ..Options::default() });
         Ok(())
     }
 

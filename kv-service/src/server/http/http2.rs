@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::{Buf, BytesMut};
-use hyper::{Request, Response};
+use hyper::{Method, Request, Response};
 use raft_net::connector::{BoxStream, write_some};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
@@ -40,6 +40,19 @@ use crate::service::{Share, Use};
 use frames::Violation;
 pub(crate) use session::Resources;
 use session::Session;
+
+/// The method of the first request in the `bytes` that a connection starts with, or `None` if it has not arrived yet.
+/// Headers that are invalid or span several frames count as a POST.
+pub(crate) fn first_method(bytes: &[u8]) -> Option<Method> {
+    let mut rest = bytes.get(frames::PREFACE.len()..)?;
+    loop {
+        let frame = frames::Frame::split(&mut rest).ok()??;
+        if frame.kind == frames::HEADERS {
+            let head = frame.content().ok().and_then(|block| hpack::Decoder::new().decode(block));
+            return Some(head.and_then(|head| head.method).unwrap_or(Method::POST));
+        }
+    }
+}
 
 /// Serves a client until it disconnects. On shutdown, returns once all in-flight calls have completed.
 ///

@@ -102,7 +102,7 @@ impl Entry {
 /// The decoded headers of a request.
 #[derive(Default)]
 pub(super) struct Head {
-    method: Option<Method>,
+    pub(super) method: Option<Method>,
     path: Option<Uri>,
     headers: HeaderMap,
     pub(super) bytes: usize,
