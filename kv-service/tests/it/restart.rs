@@ -26,6 +26,7 @@ async fn a_node_that_skipped_segments_can_still_fall_back_on_its_older_snapshot(
     let mut cluster = Cluster::start_with(1, &flags);
     let client = cluster.client();
     let node = &mut cluster.nodes[0];
+    node.wait_for_status().await;
     let mut count = 0;
     while snapshots(node).len() < 2 {
         client.put(format!("key-{count}").as_bytes(), VALUE).await.unwrap();

@@ -15,6 +15,7 @@ mod hook_fs;
 mod inspection;
 mod model;
 mod skipping;
+mod state;
 mod step;
 mod support;
 mod thread;

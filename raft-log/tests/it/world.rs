@@ -12,108 +12,14 @@ use raft_core::testing::SimFs;
 use raft_core::{ClusterId, EntryId, HardState, LogIndex, NodeId, Options, Term, WriteId};
 use raft_log::{LogOptions, RecoveryReport, SegmentedLog, create, open, open_recent};
 
+pub(crate) use crate::state::{Entry, State, entries_of};
 pub(crate) use crate::step::Step;
-use crate::support::{DIR, SMALL, TestLog, node_id, record_events};
+use crate::support::{DIR, SMALL, TestLog, node_id, open_log, record_events};
 
 /// The reason why a check has failed, as text.
 pub(crate) type Violation = String;
 
 pub(crate) type CheckResult = Result<(), Violation>;
-
-/// One entry of the model.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Entry {
-    pub(crate) id: EntryId,
-    pub(crate) kind: EntryKind,
-    pub(crate) payload: Vec<u8>,
-}
-
-/// The contents of a log.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct State {
-    pub(crate) hard_state: HardState,
-    pub(crate) base: EntryId,
-    pub(crate) entries: Vec<Entry>,
-}
-
-impl State {
-    pub(crate) fn last(&self) -> EntryId {
-        self.entries.last().map_or(self.base, |entry| entry.id)
-    }
-
-    /// The states that a crash during `write` may leave. The last one is the state after the whole write.
-    fn stages(&self, write: &Write) -> Vec<Self> {
-        let mut state = self.clone();
-        let mut stages = Vec::new();
-        if let Some(hard_state) = write.hard_state {
-            state.hard_state = hard_state;
-            stages.push(state.clone());
-        }
-        if let Some(base) = write.reset {
-            (state.base, state.entries) = (base, Vec::new());
-            stages.push(state.clone());
-        }
-        if let Some(from) = write.truncate_from {
-            state.entries.retain(|entry| entry.id.index < from);
-            stages.push(state.clone());
-        }
-        for entry in entries_of(&write.append) {
-            state.entries.push(entry);
-            stages.push(state.clone());
-        }
-        if stages.is_empty() { vec![state] } else { stages }
-    }
-
-    pub(crate) fn apply(&mut self, write: &Write) {
-        *self = self.stages(write).pop().expect("at least one");
-    }
-
-    /// The state of the log after it was opened with a snapshot that ends at `floor`.
-    fn with_snapshot(mut self, floor: EntryId) -> Self {
-        let contains = floor == self.base || self.entries.iter().any(|entry| entry.id == floor);
-        if floor.index > self.base.index && !contains {
-            (self.base, self.entries) = (floor, Vec::new());
-        }
-        self
-    }
-
-    /// The state without the entries through `base`. `None` if `base` is neither the current base nor one of
-    /// `entries`.
-    fn compacted(mut self, base: EntryId) -> Option<Self> {
-        if base != self.base {
-            let at = self.entries.iter().position(|entry| entry.id == base)?;
-            self.entries.drain(..=at);
-            self.base = base;
-        }
-        Some(self)
-    }
-
-    fn configurations(&self) -> Vec<(LogIndex, Configuration)> {
-        let entries = self.entries.iter().filter(|entry| entry.kind == EntryKind::Configuration);
-        entries.map(|entry| (entry.id.index, Configuration::decode(&entry.payload).unwrap())).collect()
-    }
-
-    pub(crate) fn matches(&self, recovered: &Recovered) -> bool {
-        let mut runs = recovered.runs.iter().peekable();
-        let mut term = self.base.term;
-        let terms_match = self.entries.iter().all(|entry| {
-            if let Some(run) = runs.next_if(|run| run.first == entry.id.index) {
-                term = run.term;
-            }
-            entry.id.term == term
-        });
-        terms_match
-            && runs.next().is_none()
-            && (self.hard_state, self.base, self.last())
-                == (recovered.hard_state, recovered.base, recovered.last)
-            && self.configurations() == recovered.configurations
-    }
-}
-
-pub(crate) fn entries_of(blocks: &[Block]) -> Vec<Entry> {
-    let entries = blocks.iter().flat_map(Block::entries);
-    entries.map(|entry| Entry { id: entry.id, kind: entry.kind, payload: entry.payload.to_vec() }).collect()
-}
 
 /// Reads all entries of a log that was just opened.
 pub(crate) fn contents<F: Fs>(log: &SegmentedLog<F>, recovered: &Recovered) -> Result<State, Violation> {
@@ -257,11 +163,29 @@ impl World {
         });
         let mut opening = opening.map_err(to_violation)?;
         self.repair(&mut opening)?;
-        let found = contents(&opening.log, &opening.opened.recovered)?;
-        self.compacted = self.compacted.max(self.floor.index);
+        let mut found = contents(&opening.log, &opening.opened.recovered)?;
+        match self.raft {
+            Some(_) => found = self.with_skipped_entries(&found)?,
+            None => self.compacted = self.compacted.max(self.floor.index),
+        }
         self.states = vec![self.check_state(found)?];
         self.log = Some(opening);
         Ok(())
+    }
+
+    /// Reads the whole log from a copy of the disk, and checks that it ends with `recent`.
+    fn with_skipped_entries(&self, recent: &State) -> Result<State, Violation> {
+        let copy = open_log(&self.fs.kill(), Path::new(DIR), &self.options, &snapshot(self.floor));
+        let copy = copy.map_err(to_violation)?;
+        let whole = contents(&copy.log, &copy.opened.recovered)?;
+        if whole.clone().compacted(recent.base).as_ref() != Some(recent) {
+            return Err(format!(
+                "skipping finds {}, but the files hold {}",
+                summary(recent),
+                summary(&whole)
+            ));
+        }
+        Ok(whole)
     }
 
     /// Replaces corrupt entries by intact copies, as a Raft node does after it has received the copies from
