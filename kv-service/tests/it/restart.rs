@@ -56,7 +56,7 @@ fn send(node: &Node, request: &str) -> Option<TcpStream> {
 
 fn response(mut stream: TcpStream) -> String {
     let mut text = String::new();
-    stream.read_to_string(&mut text).unwrap();
+    stream.read_to_string(&mut text).expect("the node responds and closes the connection");
     text
 }
 
