@@ -1,5 +1,7 @@
 //! Builds the node's status report for clients, other members, `/metrics` and `/ui`.
 
+mod size;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -27,7 +29,7 @@ use crate::limits::STORE_STATUS_TIMEOUT;
 use crate::node::health::ProblemKind;
 use crate::service::metrics::{Page, Usage};
 use crate::store::{Checkpoint, Store};
-use crate::tasks::retention::{live_bytes, used_bytes};
+use crate::tasks::retention::live_bytes;
 
 /// The wire format of the status: the public `NodeReport`, plus fields that only other nodes read.
 #[derive(Debug, Serialize, Deserialize)]
@@ -36,6 +38,8 @@ pub(crate) struct StatusMessage {
     pub(crate) report: NodeReport,
     /// `None` if the sender runs release 0.1.3 or older.
     pub(crate) fitness: Option<Fitness>,
+    /// The oldest revision that a watch on the node has yet to read. Releases before 0.1.8 omit it.
+    pub(crate) watched_from: Option<u64>,
 }
 
 /// Whether a node can vote, and whether its data can be trusted.
@@ -109,16 +113,6 @@ impl Service {
         Some(if is_open_metrics { page.open_metrics() } else { page.prometheus_text() })
     }
 
-    /// The store size as counted against the quota, or 0 while the store is unavailable.
-    pub(crate) async fn used_bytes(&self) -> u64 {
-        match timeout(STORE_STATUS_TIMEOUT, self.parts.node.read(Consistency::Serializable, Store::stats))
-            .await
-        {
-            Ok(Ok(stats)) => used_bytes(&stats),
-            _ => 0,
-        }
-    }
-
     /// Returns each member's status in member order, with `None` for members that do not respond in time. Returns `None`
     /// if this node has stopped.
     async fn member_reports(self: &Arc<Self>) -> Option<Vec<Option<NodeReport>>> {
@@ -179,6 +173,7 @@ impl Service {
         let problems = self.problems(&status.raft, store.is_none());
         let store = store.unwrap_or_default();
         let fitness = Some(self.fitness(&status.raft));
+        let watched_from = self.parts.shared.watches.oldest_unread(store.oldest_revision);
         let observation = self.observed.borrow().clone();
         let (lacks_room, quota) = (self.is_cluster_out_of_space(), self.parts.shared.quota.bytes());
         let store = StoreStatus { lacks_room, quota, watches: self.parts.shared.watches.count(), ..store };
@@ -194,7 +189,7 @@ impl Service {
         };
         let mut report = NodeReport::new(status, problems);
         report.plaintext_urls = self.plaintext_urls();
-        Some(StatusMessage { report, fitness })
+        Some(StatusMessage { report, fitness, watched_from })
     }
 
     fn plaintext_urls(&self) -> Vec<String> {

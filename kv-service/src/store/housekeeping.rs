@@ -30,6 +30,11 @@ impl Store {
         self.state.skip_to(self.state.keys.revision());
     }
 
+    /// The part of the history that a compaction at the revision after the oldest would free, in bytes.
+    pub(crate) fn oldest_revision_bytes(&self) -> u64 {
+        self.state.keys.oldest_revision_bytes()
+    }
+
     /// Frees a batch of compacted changes. Returns whether any remain.
     pub(crate) fn release_compacted(&mut self) -> bool {
         if self.state.keys.count_compacted() > 0 {

@@ -84,7 +84,7 @@ struct Watch {
     quiet_from: u64,
     /// The position of the watch while it waits.
     waits_from: Option<u64>,
-    /// The revision of the change that last woke the watch.
+    /// The revision of the change that last woke the watch, or its position if it has read further without waiting.
     woken_at: u64,
 }
 
@@ -156,6 +156,14 @@ impl Notifier {
     /// The number of registered watches.
     pub(crate) fn count(&self) -> u64 {
         self.0.count.load(Ordering::Relaxed)
+    }
+
+    /// The oldest revision that a watch has yet to read. Ignores watches that a compaction at `oldest` has overtaken.
+    pub(crate) fn oldest_unread(&self, oldest: u64) -> Option<u64> {
+        let State { watches, next, .. } = &*self.state();
+        let position =
+            |watch: &Watch| watch.waits_from.map_or(watch.woken_at, |from| from.max(next.revision));
+        watches.values().map(position).filter(|revision| *revision >= oldest).min()
     }
 
     /// Pauses the notifier until the guard is dropped. The guard holds the current feed, which contains the changes that
@@ -322,6 +330,7 @@ impl Registration {
         self.with_watch(|watch, _| {
             watch.waits_from = (revision >= watch.quiet_from).then_some(revision);
             if watch.waits_from.is_none() {
+                watch.woken_at = watch.woken_at.max(revision);
                 watch.inbox.push(watch.label);
             }
             watch.waits_from.is_some()

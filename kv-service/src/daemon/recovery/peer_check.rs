@@ -196,7 +196,7 @@ async fn fetch_status(
         return peer_result;
     }
     match fetch_via_client_port(Arc::clone(&connector), client).await {
-        Ok(status) => Ok(Some(StatusMessage { report: status.into(), fitness: None })),
+        Ok(status) => Ok(Some(StatusMessage { report: status.into(), fitness: None, watched_from: None })),
         Err(NodeError { address, problem })
             if is_no_response(&problem) || is_proxy_without_backend(&*connector, &address).await =>
         {
@@ -293,6 +293,7 @@ mod tests {
         let mut status = NodeStatus { node_id, members, ..NodeStatus::default() };
         status.log.last_index = last_index;
         StatusMessage {
+            watched_from: None,
             report: status.into(),
             fitness: Some(Fitness { last_term, can_vote: is_usable, is_usable, has_diverged: false }),
         }

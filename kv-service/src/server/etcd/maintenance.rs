@@ -1,7 +1,9 @@
 //! etcd's `Maintenance` service: status, alarms, hashes, defragmentation and leadership transfer.
 
+use std::time::Duration;
+
 use bytes::Bytes;
-use kv_client::command::Outcome;
+use kv_client::command::{Command, Outcome, UserId};
 use kv_client::etcd::etcdserverpb::alarm_request::AlarmAction;
 use kv_client::etcd::etcdserverpb::downgrade_request::DowngradeAction;
 use kv_client::etcd::etcdserverpb::{
@@ -10,6 +12,7 @@ use kv_client::etcd::etcdserverpb::{
     HashResponse, MoveLeaderRequest, MoveLeaderResponse, StatusRequest, StatusResponse,
 };
 use kv_client::protocol::{Answer, Body, MoveRefusal, NodeStatus, Refusal, Severity};
+use tokio::time::{Instant, timeout};
 
 use super::ETCD_VERSION;
 use super::cluster::parse_hex_id;
@@ -18,6 +21,9 @@ use crate::server::rpc::errors;
 use crate::server::rpc::status::{Code, Status};
 use crate::service::{Parts, WriteCheckError};
 use crate::store::{Alarm, AlarmKind, ExtraCommand};
+
+/// How long `Defragment` lets watches read a revision before it discards that revision.
+const WATCH_GRACE: Duration = Duration::from_secs(1);
 
 /// Returns the status of this node.
 pub(crate) async fn node_status(call: &mut Call) -> Result<(Served<()>, NodeStatus), Status> {
@@ -139,13 +145,29 @@ async fn disarm(call: &mut Call, requested: Alarm) -> Result<Option<Alarm>, Stat
 }
 
 /// Returns unused memory to the operating system. The node keeps serving meanwhile.
-pub(crate) async fn defragment(call: Call, _: DefragmentRequest) -> Result<DefragmentResponse, Status> {
+pub(crate) async fn defragment(mut call: Call, _: DefragmentRequest) -> Result<DefragmentResponse, Status> {
     call.api.check_operator().await?;
+    // As in etcd, the call also succeeds without a quorum, so a failed compaction must leave time for the rest.
+    let time = call.deadline.saturating_duration_since(Instant::now()) * 3 / 4;
+    if call.api.service.has_leader() {
+        _ = timeout(time, finish_compaction(&mut call, WATCH_GRACE.min(time / 3))).await;
+    }
     let Parts { memory, node, .. } = call.api.service.parts();
     let unavailable =
         || Status::new(Code::Unavailable, "the node is loading a snapshot or shutting down: try again later");
     memory.defragment(node).await.ok_or_else(unavailable)?;
     Ok(DefragmentResponse { header: None })
+}
+
+/// A compaction keeps the values that its own revision replaced, so compacting right after a large delete frees nothing.
+/// In that case, compacts one revision further. This is the automatic compaction, which may create that revision.
+async fn finish_compaction(call: &mut Call, grace: Duration) -> Result<(), Status> {
+    call.catch_up().await?;
+    if let Some(revision) = call.api.service.disposable_revision(grace).await {
+        call.api = call.api.for_user(UserId::CLUSTER);
+        call.apply(&Command::Compact { revision: revision + 1 }).await?;
+    }
+    Ok(())
 }
 
 pub(crate) async fn hash(call: Call, _: HashRequest) -> Result<HashResponse, Status> {

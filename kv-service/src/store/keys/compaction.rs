@@ -42,6 +42,11 @@ impl Keys {
         self.changes.oldest()
     }
 
+    /// The estimated memory of the changes that a compaction has kept for watches from its revision, in bytes.
+    pub(in crate::store) fn oldest_revision_bytes(&self) -> u64 {
+        self.history_bytes() - self.changes.bytes_after(self.oldest_revision())
+    }
+
     /// Returns a copy that has the history, but no keys and no leases.
     pub(in crate::store) fn clone_history(&self) -> Self {
         let (live, leases) = (Tree::default(), super::Leases::default());

@@ -35,3 +35,23 @@ fn a_watch_with_an_unread_change_is_queued_instead_of_waiting() {
     assert!(!watch.wait_from(3) && watch.wait_from(4));
     assert_eq!(inbox.take(9), [7, 7]);
 }
+
+#[test]
+fn the_oldest_unread_revision_follows_the_slowest_watch() {
+    let notifier = Notifier::default();
+    let inbox = Arc::<Inbox>::default();
+    let mut store = Store::new();
+    assert_eq!(notifier.oldest_unread(1), None);
+    let register = |key| notifier.register(&notifier.follow(&store), &WatchQuery::key(key), &inbox, 0);
+    let [idle, busy] = [register(b"idle"), register(b"busy")];
+    assert!(idle.wait_from(2) && busy.wait_from(2));
+    put(&mut store, b"busy");
+    put(&mut store, b"busy");
+    notifier.match_next_changes(&store.history_feed());
+    assert_eq!(notifier.oldest_unread(2), Some(2));
+    assert_eq!(notifier.oldest_unread(3), Some(4), "the busy watch has been overtaken");
+    assert!(!busy.wait_from(3));
+    assert_eq!(notifier.oldest_unread(1), Some(3));
+    assert!(busy.wait_from(4));
+    assert_eq!(notifier.oldest_unread(1), Some(4));
+}

@@ -1,12 +1,14 @@
-//! Tests that a compaction cancels only the watches that would miss a change.
+//! Tests that a compaction cancels only the watches that would miss a change, and the size that it frees.
 
 use kv_client::etcd::etcdserverpb::request_op::Request;
 use kv_client::etcd::etcdserverpb::{
-    CompactionRequest, CompactionResponse, RangeRequest, RequestOp, TxnRequest, TxnResponse,
+    CompactionRequest, CompactionResponse, RangeRequest, RequestOp, StatusResponse, TxnRequest, TxnResponse,
 };
 use kv_client::etcd::mvccpb::event::EventType;
 use kv_client::etcd::v3electionpb::{LeaderRequest, LeaderResponse};
 use rustix::process::Signal;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
 
 use super::leases::lease;
 use super::queues::lock;
@@ -109,4 +111,98 @@ async fn after_an_automatic_compaction_a_watch_resumes_unless_it_has_missed_a_ch
     assert_eq!(values(&next), ["new"], "{next:?}");
     let busy = watch_from(&grpc, "busy", start).await.expect().await;
     assert!(busy.canceled && busy.compact_revision > start, "{busy:?}");
+}
+
+async fn status(grpc: &Grpc) -> StatusResponse {
+    grpc.call("etcdserverpb.Maintenance/Status", ()).await.expect("the node runs")
+}
+
+/// Defragments the node, and returns its revision and size.
+async fn defragment(grpc: &Grpc) -> (i64, i64) {
+    grpc.call::<_, ()>("etcdserverpb.Maintenance/Defragment", ()).await.expect("the node runs");
+    let status = status(grpc).await;
+    (status.header.expect("a header").revision, status.db_size)
+}
+
+/// Writes a megabyte, deletes it, and returns the revision of the delete.
+async fn delete_junk(grpc: &Grpc) -> i64 {
+    for number in 0..10 {
+        put(grpc, &format!("junk/{number}"), vec![0; 100_000]).await;
+    }
+    delete(grpc, "junk/", "junk0").await
+}
+
+#[tokio::test]
+async fn an_empty_store_has_a_size() {
+    let (cluster, grpc) = start_single_node(&[]).await;
+    let status = status(&grpc).await;
+    assert_eq!((status.db_size, status.db_size_in_use), (4096, 4096));
+    let (_, metrics) = super::gateway::fetch(&cluster.nodes[0].client, "/metrics", None).await;
+    assert!(metrics.contains("\netcd_mvcc_db_total_size_in_bytes 4096"), "{metrics}");
+}
+
+#[tokio::test]
+async fn defragmenting_a_follower_frees_a_compacted_delete_and_keeps_watches_running() {
+    let (_cluster, grpc) = super::start().await;
+    let mut idle = watch_from(&grpc, "key", 0).await;
+    let deleted = delete_junk(&grpc).await;
+    assert!(
+        matches!(defragment(&grpc).await, (revision, 1_000_000..) if revision == deleted),
+        "not compacted"
+    );
+    compact(&grpc, deleted).await;
+    let mut junk = watch_from(&grpc, "junk/0", deleted).await;
+    assert_eq!(junk.expect().await.events[0].r#type(), EventType::Delete);
+    for _ in 0..2 {
+        assert_eq!(defragment(&grpc).await, (deleted + 1, 4096));
+    }
+    for (key, watch) in [("key", &mut idle), ("junk/0", &mut junk)] {
+        put(&grpc, key, "new").await;
+        assert_eq!(values(&watch.expect().await), ["new"]);
+    }
+}
+
+#[tokio::test]
+async fn defragment_discards_only_the_compacted_revision_and_only_if_it_holds_most_of_the_size() {
+    let (_cluster, grpc) = start_single_node(&[]).await;
+    let read_at = async |revision| range(&grpc, RangeRequest { revision, ..range_request("key", "") }).await;
+    let deleted = delete_junk(&grpc).await;
+    compact(&grpc, deleted).await;
+    put(&grpc, "key", "1").await;
+    let newest = put(&grpc, "key", "2").await;
+    assert_eq!(defragment(&grpc).await, (newest, 4096));
+    assert_eq!(read_at(deleted + 1).await.unwrap().kvs[0].value, "1");
+
+    put(&grpc, "large", vec![0; 1_200_000]).await;
+    let deleted = delete_junk(&grpc).await;
+    compact(&grpc, deleted).await;
+    assert_eq!(defragment(&grpc).await.0, deleted);
+    read_at(deleted).await.unwrap();
+}
+
+#[tokio::test]
+async fn defragment_keeps_a_revision_that_a_watch_on_another_member_has_yet_to_read() {
+    const WATCHES: usize = 40;
+    let cluster = Cluster::start(3);
+    let leader = cluster.leader().await;
+    let grpc = Grpc::connect(&cluster.nodes[leader].client).await;
+    put(&grpc, "a", vec![0; 1_000_000]).await;
+    put(&grpc, "b", vec![0; 1_000_000]).await;
+    let body = r#"{"create_request": {"key": "YQ==", "range_end": "Yw==", "prev_kv": true}}"#.repeat(WATCHES);
+    let request =
+        format!("POST /v3/watch HTTP/1.1\r\nhost: node\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    let mut slow = BufReader::new(TcpStream::connect(&cluster.nodes[(leader + 1) % 3].client).await.unwrap());
+    slow.write_all(request.as_bytes()).await.unwrap();
+    let mut text = String::new();
+    while text.matches("created").count() < WATCHES {
+        assert!(slow.read_line(&mut text).await.unwrap() > 0, "{text}");
+    }
+    // The events of the first delete exceed all buffers, so no watch can read the second.
+    delete(&grpc, "a", "").await;
+    slow.read_exact(&mut [0; 1000]).await.unwrap();
+    let deleted = delete(&grpc, "b", "").await;
+    compact(&grpc, deleted).await;
+    assert_eq!(defragment(&grpc).await.0, deleted);
+    drop(slow);
+    eventually("the compaction", async || (defragment(&grpc).await.0 > deleted).then_some(())).await;
 }

@@ -1,0 +1,50 @@
+//! The store size that the etcd API and its metrics report, and the part of it that `Defragment` can free.
+
+use std::time::Duration;
+
+use raft_core::node::Consistency;
+use tokio::time::{sleep, timeout};
+
+use crate::limits::STORE_STATUS_TIMEOUT;
+use crate::service::Service;
+use crate::store::Store;
+use crate::tasks::retention::used_bytes;
+
+/// The smallest reported size. etcd's database is never empty, and `etcdctl` divides by its size.
+const MIN_REPORTED_BYTES: u64 = 4096;
+
+impl Service {
+    /// The store size as counted against the quota. While the store is busy, this is the last size that it published.
+    pub(crate) async fn used_bytes(&self) -> u64 {
+        let read = self.parts.node.read(Consistency::Serializable, Store::stats);
+        let bytes = match timeout(STORE_STATUS_TIMEOUT, read).await {
+            Ok(Ok(stats)) => used_bytes(&stats),
+            _ => self.parts.shared.activity.memory.footprint().size(),
+        };
+        bytes.max(MIN_REPORTED_BYTES)
+    }
+
+    /// Returns the revision of the last compaction, if its changes hold most of the size and no watch needs them.
+    ///
+    /// Watches get `grace` to read the changes, because not all of them are reported: a native watch is unknown between
+    /// its polls, and releases before 0.1.8 report none.
+    pub(crate) async fn disposable_revision(&self, grace: Duration) -> Option<u64> {
+        let measure = |store: &Store| (store.stats(), store.oldest_revision_bytes());
+        let (stats, bytes) = self.parts.node.read(Consistency::Serializable, measure).await.ok()?;
+        if bytes <= used_bytes(&stats).max(MIN_REPORTED_BYTES) / 2 {
+            return None;
+        }
+        sleep(grace).await;
+        let revision = stats.oldest_revision;
+        let mut members = self.query_members().await;
+        members.extend(self.status_message().await);
+        if let Some(member) =
+            members.iter().find(|member| member.watched_from.is_some_and(|at| at <= revision))
+        {
+            let member = &member.report.status.name;
+            tracing::info!(revision, %member, "a watch has yet to read the compacted revision: defragment again later");
+            return None;
+        }
+        Some(revision)
+    }
+}
