@@ -11,6 +11,7 @@
 
 mod contacts;
 mod decision;
+mod etcd_peer;
 mod introduction;
 mod member;
 mod reason;
@@ -32,6 +33,7 @@ use tokio::time::Instant;
 use super::remedies::RemedyTexts;
 pub(crate) use contacts::{Contacts, GREETING_TIMEOUT, MAX_GREETING_TIMEOUT, Reservation};
 pub(crate) use decision::{Decision, Directory, Facts, LONE_FOUNDER_WAIT, decide};
+pub(crate) use etcd_peer::etcd_cluster_id;
 pub(crate) use introduction::{Introduction, Statement};
 pub(crate) use member::{precheck, resume};
 pub(crate) use reason::Origin;

@@ -95,6 +95,7 @@ async fn force_new_cluster_runs_the_recovery_checks_and_acts_once() {
     cluster.nodes[0].start();
     let status = cluster.nodes[0].wait_for_status().await;
     assert_eq!((&status.cluster_id, status.members.len()), (&recovered_id, 2));
+    cluster.nodes[0].wait_for_log("start the node once without it, and then with it again").await;
 
     for flags in [&[][..], &[FORCE]] {
         cluster.nodes[0].flags.clear();

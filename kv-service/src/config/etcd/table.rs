@@ -204,7 +204,9 @@ const TABLE: &[Group] = &[
             ("discovery-endpoints", Text),
             ("discovery-token", Text),
         ],
-        RefusedAtBootstrap("kvd has no discovery; list the members in --initial-cluster"),
+        RefusedAtBootstrap(
+            "kvd has no discovery; remove the flag, and list the members in --initial-cluster",
+        ),
     ),
     (
         &[

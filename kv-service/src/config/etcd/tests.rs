@@ -211,6 +211,17 @@ fn a_setting_that_cannot_take_effect_is_refused_with_the_reason() {
 }
 
 #[test]
+fn a_member_that_ignores_discovery_warns_that_new_members_cannot_use_it() {
+    let restored = tempfile::tempdir().unwrap();
+    fs::create_dir_all(restored.path().join("snap/1")).unwrap();
+    for flag in ["--discovery-srv=etcd.test", "ETCD_DISCOVERY_SRV=etcd.test", "--discovery=http://etcd.test"]
+    {
+        let line = format!("{flag} --data-dir={}", restored.path().display());
+        assert_config(&line, &["New members cannot use it", "--initial-cluster"]);
+    }
+}
+
+#[test]
 fn initial_flags_apply_only_to_an_empty_directory() {
     let (empty, restored) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     fs::create_dir_all(restored.path().join("snap/1")).unwrap();

@@ -164,9 +164,10 @@ impl Translation {
                     self.warnings.push(format!("ignoring {origin}: {reason}"))
                 }
                 Treatment::Refused(_) if flag.kind != Kind::Text && matches!(text, "false" | "off") => {}
-                Treatment::RefusedAtBootstrap(_) if is_initialised => {
+                Treatment::RefusedAtBootstrap(reason) if is_initialised => {
                     self.warnings.push(format!(
-                        "ignoring {origin}: the data directory already records the cluster's members"
+                        "ignoring {origin}: the data directory already records the cluster's members. New members \
+                         cannot use it: {reason}"
                     ));
                 }
                 Treatment::Refused(reason) | Treatment::RefusedAtBootstrap(reason) => {

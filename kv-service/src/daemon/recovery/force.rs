@@ -36,7 +36,8 @@ pub(in crate::daemon) async fn force_once<F: Fs>(
         Force::NotRequested => {}
         Force::IgnoreRepeated => {
             tracing::warn!(
-                "ignoring --force-new-cluster, because it was also set at the previous startup: remove the flag"
+                "ignoring --force-new-cluster, because it was also set at the previous startup: remove the flag. To \
+                 force another recovery, start the node once without it, and then with it again"
             );
         }
         Force::IgnoreWithoutCluster => tracing::warn!(

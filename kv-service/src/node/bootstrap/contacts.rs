@@ -8,11 +8,12 @@ use std::time::Duration;
 use raft_core::types::NodeId;
 use raft_net::connector::Connector;
 use raft_net::handshake::Refusal;
-use raft_net::{Dialer, Local};
+use raft_net::{ConnectionError, Dialer, Local};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::etcd_peer::etcd_cluster_id;
 use super::introduction::Introduction;
 
 /// The timeout for connecting to a node, and for each response.
@@ -28,8 +29,8 @@ pub(super) const GREETING_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) enum Contact {
     /// The node has not responded yet, or its connection broke after a response.
     Dialing,
-    /// The last connection attempt failed with this error.
-    Unreachable { error: String },
+    /// The last connection attempt failed with this error. `is_etcd` is set if the server identified itself as etcd.
+    Unreachable { error: String, is_etcd: bool },
     /// `objection` is set if the peer does not accept this node as a member.
     Responded { introduction: Introduction, objection: Option<Refusal> },
 }
@@ -69,6 +70,15 @@ impl Responses {
             }
             Contact::Dialing | Contact::Unreachable { .. } => None,
         })
+    }
+
+    /// Returns an address at which etcd runs, unless another listed node belongs to a cluster that this node could join.
+    pub(super) fn etcd(&self) -> Option<&String> {
+        let (address, _) = self
+            .contacts
+            .iter()
+            .find(|(_, contact)| matches!(contact, Contact::Unreachable { is_etcd: true, .. }))?;
+        self.responders().all(|(_, peer, _)| peer.cluster_id.is_none()).then_some(address)
     }
 
     /// Returns an address that is still being dialled, if any.
@@ -158,7 +168,16 @@ async fn poll_peer<F: Future<Output = Option<Reservation>>>(
                     drop(report(Contact::Dialing, None).await);
                 }
             }
-            Err(error) => drop(report(Contact::Unreachable { error: error.to_string() }, None).await),
+            Err(error) => {
+                // etcd rejects a greeting as invalid HTTP, or keeps waiting for the end of its first line.
+                let is_etcd =
+                    matches!(error, ConnectionError::Preamble(_) | ConnectionError::HandshakeTimeout(_))
+                        && matches!(
+                            timeout(GREETING_TIMEOUT, etcd_cluster_id(&*connector, &address)).await,
+                            Ok(Ok(_))
+                        );
+                drop(report(Contact::Unreachable { error: error.to_string(), is_etcd }, None).await);
+            }
         }
         sleep(GREETING_INTERVAL).await;
     }

@@ -88,6 +88,14 @@ pub(crate) enum Decision {
 }
 
 pub(crate) fn decide(facts: Facts<'_>) -> Decision {
+    match (apply_rules(facts), facts.responses.etcd()) {
+        // etcd at a listed address explains a wait, but never causes one.
+        (Decision::Wait(_), Some(address)) => Decision::Wait(Reason::RunsEtcd { address: address.clone() }),
+        (decision, _) => decision,
+    }
+}
+
+fn apply_rules(facts: Facts<'_>) -> Decision {
     let Facts { local, responses, waited, .. } = facts;
     match facts.directory {
         Directory::Empty => choose_id(facts),
@@ -174,7 +182,7 @@ fn require_reserved_id(local: &Introduction, responses: &Responses) -> Decision 
 
 fn await_reservation(responses: &Responses, address: &str) -> Decision {
     let error = match responses.contacts.get(address) {
-        Some(Contact::Unreachable { error }) => error.clone(),
+        Some(Contact::Unreachable { error, .. }) => error.clone(),
         Some(Contact::Responded { .. }) => "it has no leader, or runs an older release".to_owned(),
         Some(Contact::Dialing) | None => {
             return Decision::Wait(Reason::Dialing { address: address.to_owned() });
@@ -390,7 +398,7 @@ fn missing_response(local: &Introduction, responses: &Responses) -> Option<Reaso
     let mut needed = local.others().filter(|address| *founder == local.peer_address || *address == founder);
     needed.find_map(|address| match responses.contacts.get(address) {
         Some(Contact::Responded { .. }) => None,
-        Some(Contact::Unreachable { error }) => {
+        Some(Contact::Unreachable { error, .. }) => {
             Some(Reason::Unreachable { address: address.clone(), error: error.clone() })
         }
         Some(Contact::Dialing) | None => Some(Reason::Dialing { address: address.clone() }),

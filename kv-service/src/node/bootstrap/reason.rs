@@ -34,6 +34,9 @@ pub(crate) enum Reason {
         address: String,
         error: String,
     },
+    RunsEtcd {
+        address: String,
+    },
     /// The node lists only itself, and waits to see whether an existing cluster expects a member at its address.
     Listening,
     DialedByCluster {
@@ -126,6 +129,14 @@ impl Reason {
                      original etcd data, or {remedy}"
                 )
             }
+            Self::RunsEtcd { address } if origin == Origin::Flags => format!(
+                "the node listed as {address} runs etcd, and kvd cannot join an etcd cluster. Run etcd on this node too, \
+                 with an empty data directory. To switch to kvd, migrate all members together afterwards: see \
+                 \"Migrate in place\" in the manual. If the address is wrong, {remedy}"
+            ),
+            Self::RunsEtcd { address } => format!(
+                "the node listed as {address} still runs etcd: switch it to kvd in the same way as this node, or {remedy}"
+            ),
             Self::Dialing { address } => format!("the node listed as {address} has not responded yet"),
             Self::Unreachable { address, error } => {
                 format!("the node listed as {address} does not answer ({error}): start it, or {remedy}")
@@ -350,7 +361,9 @@ mod tests {
     fn only_a_restore_gets_the_advice_to_empty_a_directory() {
         let address = || "a:2380".to_owned();
         let unreachable = Reason::Unreachable { address: address(), error: "refused".to_owned() };
-        for reason in [unreachable, Reason::NotRestored { address: address() }] {
+        for reason in
+            [unreachable, Reason::NotRestored { address: address() }, Reason::RunsEtcd { address: address() }]
+        {
             assert!(reason.explain(RemedyTexts::ETCD, Origin::Restore).contains("empty"));
             let text = reason.explain(RemedyTexts::ETCD, Origin::Takeover);
             assert!(text.ends_with(ROLL_BACK) && !text.contains("empty"), "{text}");

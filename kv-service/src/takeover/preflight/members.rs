@@ -1,7 +1,7 @@
 //! Checks that every member would take part in the takeover, and has the same data.
 
 use std::collections::BTreeSet;
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
@@ -11,18 +11,17 @@ use kv_client::command::{KeyMeta, KeyValue};
 use kv_client::etcd::etcdserverpb::{Member as Listed, RangeRequest};
 use kv_client::etcd::mvccpb;
 use raft_net::connector::Connector;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::time::timeout;
 
 use super::PreflightError;
 use super::etcd::{Credentials, Etcd, RequestError};
 use crate::backup::etcd::directory::Member;
+use crate::node::bootstrap::etcd_cluster_id;
 use crate::store::Store;
 use crate::takeover::plan::{PeerStatus, Position, Report};
 use crate::takeover::{checks, comparison, peers};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
-const MAX_HEADER_BYTES: u64 = 16 << 10;
 
 /// Page size limits for range requests, since etcd builds each response in memory.
 const PAGE_BYTES: usize = 1 << 20;
@@ -56,7 +55,7 @@ pub(super) async fn check_reachable(connector: &dyn Connector, position: &Positi
 
 async fn probe(connector: &dyn Connector, member: &Member, position: &Position) -> Result<()> {
     let address = member.address().unwrap_or_default();
-    let result = timeout(PROBE_TIMEOUT, cluster_id(connector, &address)).await;
+    let result = timeout(PROBE_TIMEOUT, etcd_cluster_id(connector, &address)).await;
     let problem = match result.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
         Ok(id) if id == position.cluster_id => return Ok(()),
         Ok(id) => format!("that address belongs to cluster {id:x}"),
@@ -73,20 +72,6 @@ async fn probe(connector: &dyn Connector, member: &Member, position: &Position) 
         member.label(),
         member.id
     )
-}
-
-/// Reads the cluster ID from a response header on etcd's peer port.
-async fn cluster_id(connector: &dyn Connector, address: &str) -> io::Result<u64> {
-    let mut stream = connector.connect(address).await?;
-    stream.write_all(b"GET /members HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").await?;
-    stream.flush().await?;
-    let mut lines = BufReader::new(stream.take(MAX_HEADER_BYTES)).lines();
-    while let Some(line) = lines.next_line().await? {
-        if let Some(id) = line.to_ascii_lowercase().strip_prefix("x-etcd-cluster-id:") {
-            return u64::from_str_radix(id.trim(), 16).map_err(io::Error::other);
-        }
-    }
-    Err(io::Error::other("the server at that address is not etcd"))
 }
 
 /// Compares the converted keys with those that a member serves at the same revision, and describes the result.

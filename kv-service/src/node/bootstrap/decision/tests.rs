@@ -24,7 +24,7 @@ pub(super) fn responded(introduction: Introduction) -> Contact {
 }
 
 pub(super) fn unreachable_peer() -> Contact {
-    Contact::Unreachable { error: "connection refused".to_owned() }
+    Contact::Unreachable { error: "connection refused".to_owned(), is_etcd: false }
 }
 
 /// Decides for a node that already runs Raft and has finished waiting for an existing cluster to dial it.
@@ -58,6 +58,16 @@ fn the_founder_creates_the_cluster_when_all_listed_nodes_have_answered() {
     assert_eq!(members, ["client-1:1", "client-2:1", "client-3:1"]);
     assert!(configuration.members().iter().all(|member| member.role == MemberRole::Voter));
     assert_eq!(configuration.cluster_version(), CLUSTER_VERSION);
+}
+
+#[test]
+fn etcd_at_a_listed_address_explains_a_wait_unless_a_cluster_responds() {
+    let etcd = || Contact::Unreachable { error: "another protocol".to_owned(), is_etcd: true };
+    for first in [unreachable_peer(), Contact::Dialing, responded(node(1))] {
+        assert_eq!(wait_reason(2, [first, etcd()]), Reason::RunsEtcd { address: "c:1".to_owned() });
+    }
+    let member = Introduction { cluster_id: Some(ClusterId(1)), ..node(1) };
+    assert!(matches!(wait_reason(2, [responded(member), etcd()]), Reason::AwaitingLeader { .. }));
 }
 
 #[test]

@@ -6,6 +6,8 @@ use kv_client::etcd::etcdserverpb::{
     MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
 };
 use rustix::process::Signal;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpListener;
 
 use super::members;
 use crate::cluster::{Cluster, Node, eventually, free_addresses, kvd};
@@ -248,4 +250,32 @@ async fn only_nodes_with_the_same_snapshot_create_a_cluster_and_only_once() {
     node.start_with(&["--join-existing"]);
     node.wait_for_value("file", b"second").await;
     cluster.settle().await;
+}
+
+/// Responds like etcd's peer port, which waits for a whole line before it rejects a request.
+async fn imitate_etcd(listener: TcpListener) {
+    while let Ok((stream, _)) = listener.accept().await {
+        tokio::spawn(async move {
+            let mut stream = BufReader::new(stream);
+            let mut line = Vec::new();
+            stream.read_until(b'\n', &mut line).await?;
+            let response = if line.starts_with(b"GET /members ") {
+                "HTTP/1.1 200 OK\r\nX-Etcd-Cluster-Id: cdf818194e3a8c32\r\n\r\n"
+            } else {
+                "HTTP/1.1 400 Bad Request\r\n\r\n"
+            };
+            stream.write_all(response.as_bytes()).await
+        });
+    }
+}
+
+#[tokio::test]
+async fn a_new_node_reports_that_a_listed_node_runs_etcd() {
+    for flags in [&[][..], &["--join-existing"], &["--join-existing", "--etcd-membership"]] {
+        let mut cluster = Cluster::plan(3, flags);
+        let etcd = cluster.nodes[2].peer.clone();
+        tokio::spawn(imitate_etcd(TcpListener::bind(&etcd).await.unwrap()));
+        cluster.nodes[1].start();
+        cluster.nodes[1].wait_for_log(&format!("{etcd} runs etcd, and kvd cannot join")).await;
+    }
 }
