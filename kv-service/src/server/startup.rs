@@ -230,7 +230,7 @@ fn respond(request: &Request<Incoming>, reason: String) -> Response<Outgoing> {
         "/livez" | "/livez/serializable_read" => return text(StatusCode::OK, "ok\n"),
         "/health" if is_serializable => return health(true, ""),
         "/health" => health(false, &reason),
-        _ if request.method() == Method::GET => Response::new(Outgoing::Text(format!("{reason}\n").into())),
+        _ if request.method().is_safe() => Response::new(Outgoing::Text(format!("{reason}\n").into())),
         _ => {
             return Encoding::from_headers(request.headers())
                 .error_response(&Status::new(Code::Unavailable, reason));

@@ -65,11 +65,12 @@ impl Check {
     }
 }
 
-/// Handles a request whose path satisfies [`is_probe`]. Probes need no authentication.
+/// Handles a request whose path satisfies [`is_probe`]. Probes need no authentication. HAProxy sends `OPTIONS` by
+/// default.
 pub(super) async fn serve_probe(api: Arc<Api>, request: Request<Incoming>) -> Response<Outgoing> {
-    if request.method() != Method::GET {
+    if !matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS) {
         let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
-        response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
+        response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD, OPTIONS"));
         return response;
     }
     let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
