@@ -27,6 +27,12 @@ impl RequestLimits {
         bytes.max(MAX_COMMAND_BYTES) / 3 * 4 + (64 << 10)
     }
 
+    /// Maximum JSON request size. Allows for field names in a transaction's three lists, which etcd does not count.
+    pub(crate) fn json_bytes(self) -> usize {
+        const BYTES_PER_ITEM: usize = 256;
+        self.message_bytes() + (3 * self.txn_ops()).min(Limits::WIDE.operations) * BYTES_PER_ITEM
+    }
+
     pub(crate) fn txn_ops(self) -> usize {
         self.max_txn_ops.unwrap_or(MAX_OPERATIONS).min(Self::MAX_TXN_OPS)
     }

@@ -26,6 +26,7 @@ pub(crate) mod shutdown;
 #[cfg(test)]
 mod tests;
 pub(crate) mod top;
+pub(crate) mod websocket;
 pub(crate) mod windows;
 
 use std::time::Duration;
@@ -269,9 +270,11 @@ pub(crate) const PARTIAL_MESSAGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The maximum length of a request in a JSON stream.
 pub(crate) const MAX_JSON_STREAM_MESSAGE_BYTES: usize = 64 << 10;
 
-/// The maximum number of JSON elements (fields, items, objects and arrays) in a message. Each takes far more memory
-/// parsed than as text. The largest native transaction fits within this limit.
-pub(crate) const MAX_JSON_PARTS: usize = 50_000;
+/// The maximum number of list items in a JSON message. Each takes far more memory parsed than as text.
+pub(crate) const MAX_JSON_ITEMS: usize = Limits::WIDE.operations;
+
+/// The largest JSON request that is parsed on the consensus thread.
+pub(crate) const MAX_INLINE_JSON_BYTES: usize = 64 << 10;
 
 /// Maximum input per decompression step. Needed because empty blocks take time but produce no output.
 pub(crate) const GZIP_STEP_INPUT_BYTES: usize = 1 << 10;

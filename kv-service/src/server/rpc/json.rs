@@ -1,61 +1,67 @@
 //! Reads and writes JSON messages in the format of etcd's HTTP gateway.
 
+use std::borrow::Cow;
+
 use bytes::{Buf, Bytes, BytesMut};
 use kv_client::input::text::{MARK, is_utf16, without_mark};
 use serde::de::{DeserializeOwned, IgnoredAny};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::errors::{invalid, malformed};
 use super::status::Status;
-use crate::limits::MAX_JSON_PARTS;
+use crate::limits::MAX_JSON_ITEMS;
 
 /// Parses exactly one message. Empty input yields the default message.
 pub(crate) fn read<M: DeserializeOwned + Default>(text: &[u8]) -> Result<M, Status> {
-    match prepare(text)? {
-        Prepared::Empty => Ok(M::default()),
-        Prepared::Text(text) => serde_json::from_slice(text).map_err(parse_error),
-        Prepared::Value(value) => serde_json::from_value(value).map_err(parse_error),
-    }
-}
-
-/// A message that is within the limits, and has no `null` fields.
-enum Prepared<'a> {
-    Empty,
-    Text(&'a [u8]),
-    Value(Value),
-}
-
-fn prepare(text: &[u8]) -> Result<Prepared<'_>, Status> {
     check_encoding(text)?;
     let text = without_mark(text);
     if text.trim_ascii().is_empty() {
-        return Ok(Prepared::Empty);
+        return Ok(M::default());
     }
-    // Keys and values are in Base64, so they do not contain the commas and brackets counted here.
-    let parts = text.iter().filter(|byte| matches!(byte, b',' | b'{' | b'[')).count();
-    if parts > MAX_JSON_PARTS {
-        return Err(invalid(format!(
-            "the request has too many JSON elements (about {parts}; the limit is {MAX_JSON_PARTS})"
-        )));
-    }
-    if !text.windows(4).any(|part| part == b"null") {
-        return Ok(Prepared::Text(text));
-    }
-    let mut value = serde_json::from_slice(text).map_err(parse_error)?;
-    remove_nulls(&mut value);
-    Ok(Prepared::Value(value))
+    serde_json::from_slice(&prepare(text)?).map_err(parse_error)
 }
 
-/// Recursively removes `null` fields, which are equivalent to missing fields.
-fn remove_nulls(value: &mut Value) {
-    match value {
-        Value::Object(fields) => {
-            fields.retain(|_, field| !field.is_null());
-            fields.values_mut().for_each(remove_nulls);
+/// Limits the number of list items. Also blanks the names of `null` fields, which are equivalent to missing fields, so
+/// that the parser skips them as unknown. Leaves syntax errors to the parser.
+fn prepare(text: &[u8]) -> Result<Cow<'_, [u8]>, Status> {
+    let mut prepared = Cow::Borrowed(text);
+    let mut brackets = Vec::new();
+    let mut items = 0;
+    let mut rest = text;
+    while let Some(byte) = rest.split_off_first() {
+        match byte {
+            b'"' => {
+                let start = text.len() - rest.len();
+                let Some(length) = string_length(rest) else { break };
+                rest = rest[length + 1..].trim_ascii_start();
+                if rest.strip_prefix(b":").is_some_and(|value| value.trim_ascii_start().starts_with(b"null"))
+                {
+                    prepared.to_mut()[start..start + length].fill(b' ');
+                }
+            }
+            b'{' | b'[' => brackets.push(*byte),
+            b'}' | b']' => _ = brackets.pop(),
+            _ => {}
         }
-        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
-        _ => {}
+        let precedes_item = matches!(byte, b'[' | b',') && brackets.ends_with(b"[");
+        items += usize::from(precedes_item && !rest.trim_ascii_start().starts_with(b"]"));
     }
+    if items > MAX_JSON_ITEMS {
+        return Err(invalid(format!(
+            "the request has too many JSON elements ({items} list items; the limit is {MAX_JSON_ITEMS})"
+        )));
+    }
+    Ok(prepared)
+}
+
+/// Returns the offset of the first quote that is not escaped.
+fn string_length(text: &[u8]) -> Option<usize> {
+    let mut is_escaped = false;
+    text.iter().position(|byte| {
+        let is_end = *byte == b'"' && !is_escaped;
+        is_escaped = *byte == b'\\' && !is_escaped;
+        is_end
+    })
 }
 
 /// Removes the next message of a stream from `text`, and returns it. Returns `None` if the message
@@ -109,7 +115,7 @@ pub(crate) fn stream_error(status: &Status) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use kv_client::etcd::etcdserverpb::{LeaseGrantRequest, PutRequest};
+    use kv_client::etcd::etcdserverpb::{LeaseGrantRequest, PutRequest, TxnRequest};
 
     use super::*;
 
@@ -144,8 +150,31 @@ mod tests {
     fn an_invalid_request_needs_little_memory() {
         let quoted = read::<PutRequest>(format!("{:?}", "é".repeat(100_000)).as_bytes()).unwrap_err();
         assert!(error(&quoted).len() < 2000);
-        let parts = format!(r#"{{"x": [{} null]}}"#, r#"{"": 0},"#.repeat(MAX_JSON_PARTS));
+        let parts = format!(r#"{{"x": [{} null]}}"#, r#"{"": 0},"#.repeat(MAX_JSON_ITEMS));
         assert!(read::<PutRequest>(parts.as_bytes()).unwrap_err().text.contains("too many JSON elements"));
+    }
+
+    #[test]
+    fn only_list_items_count_towards_the_limit() {
+        let item = r#"{"request_txn": {"compare": [ ], "success": null, "x": "[,\",\\"}}"#;
+        let text = |count| format!(r#"{{"failure": [{}]}}"#, vec![item; count].join(","));
+        assert_eq!(
+            read::<TxnRequest>(text(MAX_JSON_ITEMS).as_bytes()).unwrap().failure.len(),
+            MAX_JSON_ITEMS
+        );
+        assert!(read::<TxnRequest>(text(MAX_JSON_ITEMS + 1).as_bytes()).is_err());
+    }
+
+    #[test]
+    fn null_fields_are_skipped_but_invalid_json_is_not_repaired() {
+        let put: PutRequest =
+            read(br#"{"x": "\": null", "value" : null, "key": "null", "lease":null}"#).unwrap();
+        assert_eq!(put, PutRequest { key: vec![0x9e, 0xe9, 0x65].into(), ..PutRequest::default() });
+        for text in
+            [r#"{"key": nullx}"#, r#"{"key": null"#, r#"{"key"#, r#"{"key\"#, r#"{"key": null,}"#, "]}"]
+        {
+            assert!(read::<PutRequest>(text.as_bytes()).is_err(), "{text}");
+        }
     }
 
     #[test]

@@ -25,9 +25,9 @@ use super::gzip::Gunzip;
 use super::status::{Code, Status};
 use super::{Api, json};
 use crate::limits::{
-    DEFAULT_EXPECTED_REQUEST_BYTES, MAX_JSON_STREAM_MESSAGE_BYTES, MAX_SMALL_MESSAGE_BYTES,
-    MAX_UNCHARGED_REQUEST_BYTES, MAX_UNRESERVED_REQUEST_BYTES, MIN_MESSAGE_PROGRESS_BYTES,
-    PARTIAL_MESSAGE_TIMEOUT, REQUEST_ARRIVAL_TIMEOUT, REQUEST_COST_BYTES,
+    DEFAULT_EXPECTED_REQUEST_BYTES, MAX_INLINE_JSON_BYTES, MAX_JSON_STREAM_MESSAGE_BYTES,
+    MAX_SMALL_MESSAGE_BYTES, MAX_UNCHARGED_REQUEST_BYTES, MAX_UNRESERVED_REQUEST_BYTES,
+    MIN_MESSAGE_PROGRESS_BYTES, PARTIAL_MESSAGE_TIMEOUT, REQUEST_ARRIVAL_TIMEOUT, REQUEST_COST_BYTES,
 };
 use crate::server::placement::leave_consensus_thread;
 use crate::service::{Account, Share, Use};
@@ -54,6 +54,7 @@ pub(crate) struct Requests {
 
 impl Requests {
     pub(crate) fn new(body: Incoming, encoding: Encoding, api: &Api) -> Self {
+        let limits = api.service.parts().request_limits;
         Self {
             body,
             encoding,
@@ -61,7 +62,7 @@ impl Requests {
             reserved: api.client.memory.charge(api.partial_request_use, 0),
             upfront: None,
             buffer: BytesMut::new(),
-            max_bytes: api.service.parts().request_limits.message_bytes(),
+            max_bytes: if encoding == Encoding::Json { limits.json_bytes() } else { limits.message_bytes() },
             partial_request_use: api.partial_request_use,
             gunzip: None,
             is_eof: false,
@@ -236,6 +237,9 @@ impl Requests {
             }
         }
         let share = self.reserve_running(self.buffer.len()).await;
+        if self.buffer.len() > MAX_INLINE_JSON_BYTES {
+            leave_consensus_thread().await;
+        }
         Ok((self.buffer.split().freeze(), share))
     }
 

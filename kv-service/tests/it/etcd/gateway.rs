@@ -141,3 +141,20 @@ async fn cross_origin_requests_are_refused() {
         assert_eq!(head.contains("grpc-status: 7"), request.contains("null"), "{response:.300}");
     }
 }
+
+#[tokio::test]
+async fn field_names_count_towards_no_limit_of_a_transaction() {
+    let flags = ["--max-txn-ops", "20000", "--max-request-bytes", "1MiB"];
+    let (cluster, _grpc) = super::start_single_node(&flags).await;
+    let compare =
+        json!({ "key": "YQ==", "range_end": null, "target": "MOD", "result": "LESS", "mod_revision": "9" });
+    let read = json!({ "request_range": {
+        "key": "YQ==", "limit": "0", "revision": "0", "sort_order": "NONE", "sort_target": "KEY", "keys_only": false,
+        "serializable": false, "count_only": false, "min_mod_revision": "0", "max_mod_revision": "0",
+    }});
+    let put = json!({ "request_put": { "key": "YQ==" } });
+    let request =
+        json!({ "compare": vec![compare; 20_000], "success": [put], "failure": vec![read; 20_000] });
+    let (status, body) = fetch(&cluster.nodes[0].client, "/v3/kv/txn", Some(&request)).await;
+    assert!(status == 200 && body.contains(r#""succeeded":true"#), "{body}");
+}
