@@ -54,6 +54,11 @@ etcd_3_4_server() { unpack "$1" bookworm etcd-client etcd-server; }
 etcd_3_5() { unpack "$1" trixie etcd-client etcd-server; }
 etcd_newest() { unpack "$1" sid etcd-server; }
 
+# Unlike Debian's versions, this etcd accepts a token on a WebSocket.
+etcd_3_4_9() {
+    micromamba create --yes --quiet --prefix "$PWD/$1" --channel conda-forge etcd=3.4.9
+}
+
 proxies() {
     mkdir -p "$1/usr/bin"
     unpack "$1" bookworm haproxy nghttp2-proxy libc-ares2 libev4 libjemalloc2 liblua5.3-0 libnghttp2-14 \
@@ -198,6 +203,7 @@ if [ "${1-}" = bench ]; then
     exit 0
 fi
 provide etcd-3.4 etcd_3_4
+provide etcd-3.4.9 etcd_3_4_9
 provide etcd-3.4-server etcd_3_4_server
 provide etcd-3.5 etcd_3_5
 provide etcd-newest etcd_newest

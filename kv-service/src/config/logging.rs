@@ -83,7 +83,8 @@ pub fn write_to(outputs: &[String]) -> Vec<String> {
 }
 
 fn start_with(filter: &str, format: LogFormat, is_etcd: bool) -> Result<(), ParseError> {
-    let filter = EnvFilter::try_new(with_current_targets(filter))?;
+    // tungstenite traces each WebSocket message, including any password or value in it.
+    let filter = EnvFilter::try_new(with_current_targets(filter))?.add_directive("tungstenite=off".parse()?);
     let builder = tracing_subscriber::fmt().with_env_filter(filter);
     match format {
         LogFormat::Human => builder

@@ -10,6 +10,7 @@ mod rebinding;
 mod routes;
 mod top;
 mod ui;
+mod websocket;
 
 pub(super) use connection::{Sniffed, Version, serve, serve_with};
 pub(crate) use http2::{Resources, first_method};

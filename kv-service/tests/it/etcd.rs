@@ -26,6 +26,7 @@ mod store;
 mod streams;
 mod tools;
 mod watches;
+mod websockets;
 mod wide;
 
 use client::{Failed, Grpc};

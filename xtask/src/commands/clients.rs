@@ -55,11 +55,12 @@ struct Client {
     needs: &'static [&'static str],
 }
 
-const CLIENTS: [Client; 26] = [
+const CLIENTS: [Client; 27] = [
     Client { name: "etcdctl-3.4", program: "etcdctl.py", needs: &["etcd-3.4", "etcd-3.5"] },
     Client { name: "etcdctl-3.5", program: "etcdctl.py", needs: &["etcd-3.5"] },
     Client { name: "python-etcd3", program: "python_etcd3.py", needs: &["python"] },
     Client { name: "python-etcd3gw", program: "python_etcd3gw.py", needs: &["python"] },
+    Client { name: "websockets", program: "websocket_test.py", needs: &["python", "etcd-3.4.9", "etcd-3.5"] },
     Client { name: "rust-etcd-client", program: "rust-etcd-client", needs: &["rust"] },
     Client { name: "proxy", program: "proxy_test.py", needs: &["grpc", "proxies"] },
     Client { name: "patroni", program: "patroni.py", needs: &["python", "postgresql"] },

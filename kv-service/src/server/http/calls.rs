@@ -113,7 +113,7 @@ pub(super) fn count_start(calls: &GrpcCalls, path: &str) -> Option<GrpcCall> {
 
 /// Whether `path` is a streaming gRPC method.
 pub(super) fn is_stream(path: &str) -> bool {
-    Endpoint::by_grpc_path(path).is_some_and(|endpoint| endpoint.kind != "unary")
+    Endpoint::by_grpc_path(path).is_some_and(|endpoint| !endpoint.is_unary())
 }
 
 pub(super) const WATCH: &str = "/etcdserverpb.Watch/Watch";
@@ -160,6 +160,14 @@ impl Endpoint {
 
     const fn without_login(self) -> Self {
         Self { needs_login: false, ..self }
+    }
+
+    pub(super) fn is_unary(&self) -> bool {
+        self.kind == "unary"
+    }
+
+    pub(super) fn is_bidi_stream(&self) -> bool {
+        self.kind == "bidi_stream"
     }
 
     pub(super) fn by_grpc_path(path: &str) -> Option<&'static Self> {

@@ -1,13 +1,14 @@
 //! Serves one HTTP connection. gRPC clients use HTTP/2 from the first byte, and all other clients
-//! use HTTP/1.1.
+//! use HTTP/1.1, from which they can upgrade to a WebSocket.
 
 use std::convert::Infallible;
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
 use bytes::BytesMut;
+use futures_util::FutureExt;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
@@ -18,6 +19,7 @@ use tokio::sync::watch;
 
 use super::http2::{self, Resources};
 use super::routes;
+use super::websocket::Upgrade;
 use crate::limits::MAX_HTTP_HEADER_BYTES;
 use crate::server::error::ConnectionError;
 use crate::server::rpc::Api;
@@ -62,18 +64,30 @@ pub(crate) async fn serve_with<F: Future<Output = Response<Outgoing>>>(
     if version == Version::Http2 {
         return Ok(Box::pin(http2::serve(Box::new(stream), resources, stopping, handler)).await?);
     }
-    let handler = service_fn(move |request: Request<hyper::body::Incoming>| {
-        let response = handler(request.map(Incoming::from));
-        async { Ok::<_, Infallible>(response.await) }
+    let upgrade = OnceLock::<Box<Upgrade>>::new();
+    let service = service_fn(|request: Request<hyper::body::Incoming>| {
+        handler(request.map(Incoming::from)).map(|mut response| {
+            if let Some(accepted) = response.extensions_mut().remove() {
+                upgrade.get_or_init(|| accepted);
+            }
+            Ok::<_, Infallible>(response)
+        })
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).max_buf_size(MAX_HTTP_HEADER_BYTES);
-    let mut connection = Box::pin(http.serve_connection(TokioIo::new(stream), handler));
+    let mut connection = Box::pin(http.serve_connection(TokioIo::new(stream), service).with_upgrades());
     tokio::select! {
-        ended = connection.as_mut() => return Ok(ended?),
-        _ = stopping.changed() => connection.as_mut().graceful_shutdown(),
+        ended = connection.as_mut() => ended?,
+        _ = stopping.changed() => {
+            connection.as_mut().graceful_shutdown();
+            connection.as_mut().await?;
+        }
     }
-    Ok(connection.await?)
+    drop(connection);
+    match upgrade.into_inner() {
+        Some(upgrade) => Box::pin(upgrade.serve(handler)).await,
+        None => Ok(()),
+    }
 }
 
 /// A connection whose first bytes the node has already read, to detect the protocol.

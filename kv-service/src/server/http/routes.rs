@@ -16,11 +16,11 @@ use tokio::time::Instant;
 use super::calls::{
     Endpoint, Route, WATCH, boxed, immediate, is_for_operators, strip_json_prefix, unknown_method,
 };
-use super::{Version, health, pages};
+use super::{Version, health, pages, websocket};
 use crate::server::etcd::{lock, watch};
 use crate::server::rpc::body::Incoming;
 use crate::server::rpc::exchange::Exchange;
-use crate::server::rpc::framing::Encoding;
+use crate::server::rpc::framing::{Encoding, is_websocket};
 use crate::server::rpc::responses::{Outgoing, text};
 use crate::server::rpc::status::Status;
 use crate::server::rpc::{Api, Scope, errors, login};
@@ -149,6 +149,10 @@ fn route_rpc(api: Arc<Api>, request: Request<Incoming>) -> Route {
         let reason =
             "the JSON gateway does not accept a CommonName as the user: use a certificate without one\n";
         return immediate(text(StatusCode::BAD_REQUEST, reason));
+    }
+    if encoding == Encoding::Json && is_websocket(&request) {
+        let Some(endpoint) = endpoint else { return not_found() };
+        return immediate(websocket::accept(api, endpoint, request));
     }
     let grpc_path = (encoding == Encoding::Grpc).then_some(path);
     let client = Arc::clone(&api.client);

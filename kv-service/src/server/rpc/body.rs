@@ -1,4 +1,4 @@
-//! Reads HTTP request bodies through one interface for HTTP/1 and HTTP/2.
+//! Reads HTTP request bodies through one interface for HTTP/1, HTTP/2 and WebSockets.
 
 use std::future::poll_fn;
 use std::mem;
@@ -9,6 +9,7 @@ use std::task::{Context, Poll, Waker, ready};
 use bytes::Bytes;
 use hyper::body::Body;
 use tokio::runtime::Handle;
+use tokio::sync::mpsc::Receiver;
 use tokio::time::timeout;
 
 use super::errors::too_many_requests;
@@ -20,6 +21,7 @@ use crate::service::{Account, Share, Use};
 pub(crate) enum Incoming {
     Http1(Http1Body),
     Http2(Arc<Pipe>),
+    WebSocket(Receiver<Bytes>),
 }
 
 impl Incoming {
@@ -28,13 +30,14 @@ impl Incoming {
         match self {
             Self::Http1(body) => body.poll_data(context),
             Self::Http2(pipe) => pipe.poll_data(context),
+            Self::WebSocket(messages) => messages.poll_recv(context).map(Ok),
         }
     }
 
     pub(super) fn content_length(&self) -> Option<u64> {
         match self {
             Self::Http1(body) => body.0.as_ref()?.size_hint().exact(),
-            Self::Http2(_) => None,
+            Self::Http2(_) | Self::WebSocket(_) => None,
         }
     }
 }

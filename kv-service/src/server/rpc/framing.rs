@@ -6,7 +6,8 @@
 //! JSON     one object; in a stream, a line {"result": message} for each message
 //! ```
 
-use hyper::header::{CONTENT_TYPE, HeaderMap};
+use hyper::header::{CONTENT_TYPE, HeaderMap, UPGRADE};
+use hyper::{Method, Request};
 use prost::Message;
 use serde::Serialize;
 
@@ -73,6 +74,12 @@ pub(crate) fn is_probe(path: &str) -> bool {
     matches!(path, "/health" | "/livez" | "/readyz")
         || path.starts_with("/livez/")
         || path.starts_with("/readyz/")
+}
+
+/// Whether a request asks for an upgrade to a WebSocket.
+pub(crate) fn is_websocket<B>(request: &Request<B>) -> bool {
+    request.method() == Method::GET
+        && request.headers().get(UPGRADE).is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
 pub(super) fn too_long(length: usize, limit: usize) -> Status {

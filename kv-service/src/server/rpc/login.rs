@@ -9,6 +9,7 @@ use kv_client::command::{AccessError, Secret, UserId};
 use kv_client::protocol::{Credentials, Refusal};
 
 use super::body::Incoming;
+use super::framing::is_websocket;
 use super::responses::{Outgoing, text};
 use super::status::{Code, Status};
 use super::{Api, Scope, errors};
@@ -30,16 +31,15 @@ const GUEST_CALLS: [&str; 2] = ["/etcdserverpb.Cluster/MemberList", "/etcdserver
 /// The header prefix for HTTP Basic authentication, which browsers and Prometheus use.
 const BASIC: &str = "Basic ";
 
-/// Refuses requests from web pages, except for GET. Otherwise, any website could change the store through the browser
-/// of an operator (cross-site request forgery). GET is allowed because the `/ui` page needs it. GET is also safe,
-/// because browsers do not let other websites read the responses.
+/// Refuses requests from web pages, except for GET and HEAD. Otherwise, any website could change the store through the
+/// browser of an operator (cross-site request forgery). GET is allowed because the `/ui` page needs it. GET is also safe,
+/// because browsers do not let other websites read the responses. A WebSocket has no such protection, and can write.
 pub(crate) fn check_origin(request: &Request<Incoming>) -> Result<(), Status> {
-    match request.method() != Method::GET && request.headers().contains_key(ORIGIN) {
-        true => {
-            Err(Status::new(Code::PermissionDenied, "the node rejects requests from web pages in browsers"))
-        }
-        false => Ok(()),
+    let only_reads = matches!(*request.method(), Method::GET | Method::HEAD) && !is_websocket(request);
+    if only_reads || !request.headers().contains_key(ORIGIN) {
+        return Ok(());
     }
+    Err(Status::new(Code::PermissionDenied, "the node rejects requests from web pages in browsers"))
 }
 
 /// The error for a client that did not present the required certificate.

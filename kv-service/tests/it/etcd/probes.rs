@@ -8,8 +8,9 @@ use super::gateway::fetch;
 use super::store::{put, put_request};
 use super::watches::watch_from;
 use super::{Grpc, eventually, grpc_error, start_single_node};
-use crate::cluster::{Cluster, WAIT_TIMEOUT};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, free_addresses};
 use crate::http::{exchange, request};
+use crate::listeners::{status, wait_ready};
 use crate::metrics::scrape;
 
 /// Sums the series whose name and labels start with `prefix`.
@@ -33,7 +34,7 @@ async fn probes_and_metrics_show_quorum_loss() {
         (200, lines)
     );
     assert_eq!(get("/livez/linearizable_read").await.0, 404);
-    for (method, path) in [("POST", "/health"), ("HEAD", "/livez"), ("PUT", "/readyz/non_learner")] {
+    for (method, path) in [("POST", "/health"), ("DELETE", "/livez"), ("PUT", "/readyz/non_learner")] {
         let response =
             exchange(&TcpConnector, &address, &request(method, path, b"", b""), WAIT_TIMEOUT).await;
         assert!(response.starts_with("HTTP/1.1 405") && response.contains("allow: GET"), "{response}");
@@ -58,6 +59,58 @@ async fn probes_and_metrics_show_quorum_loss() {
     {
         assert_eq!(get(path).await.0, 200, "{path}");
     }
+}
+
+/// Checks that `HEAD` and `OPTIONS` get the response to `GET`, which has this status.
+async fn assert_methods_agree(address: &str, path: &str, status: &str) {
+    for method in ["GET", "HEAD", "OPTIONS"] {
+        let response = exchange(&TcpConnector, address, &request(method, path, b"", b""), WAIT_TIMEOUT).await;
+        assert_eq!(&response[9..12], status, "{method} {path}: {response}");
+        assert_eq!(response.ends_with("\r\n\r\n"), method == "HEAD", "{method} {path}: {response}");
+    }
+}
+
+#[tokio::test]
+async fn probes_answer_head_and_options_like_get() {
+    let metrics = free_addresses(1).remove(0);
+    let mut cluster = Cluster::plan(2, &["--request-timeout", "1s"]);
+    let url = format!("http://{metrics}");
+    cluster.nodes[0].start_with(&["--listen-metrics", &url, "--allowed-origins", "https://app.test"]);
+    let address = &cluster.nodes[0].client.clone();
+    let assert_probes = async |readiness| {
+        for address in [address, &metrics] {
+            for path in ["/livez", "/livez/serializable_read", "/health?serializable=true"] {
+                assert_methods_agree(address, path, "200").await;
+            }
+            for path in ["/health", "/readyz", "/readyz/linearizable_read"] {
+                assert_methods_agree(address, path, readiness).await;
+            }
+        }
+    };
+    let wait_for = async |path, code| {
+        eventually(path, async || (status(&TcpConnector, address, path, "").await == code).then_some(()))
+            .await;
+    };
+    // The node waits for its peer.
+    wait_for("/livez", 200).await;
+    assert_probes("503").await;
+    cluster.nodes[1].start();
+    wait_ready(&TcpConnector, address).await;
+    assert_probes("200").await;
+    cluster.nodes[1].kill();
+    wait_for("/health", 503).await;
+    // A CORS preflight runs no check.
+    for (method, origin, code) in [
+        ("OPTIONS", "app", "200"),
+        ("OPTIONS", "other", "403"),
+        ("HEAD", "app", "503"),
+        ("HEAD", "other", "503"),
+    ] {
+        let headers = format!("origin: https://{origin}.test\r\n");
+        let probe = request(method, "/health", headers.as_bytes(), b"");
+        assert_eq!(&exchange(&TcpConnector, address, &probe, WAIT_TIMEOUT).await[9..12], code);
+    }
+    assert_methods_agree(address, "/health", "503").await;
 }
 
 #[tokio::test]
