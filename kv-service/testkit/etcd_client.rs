@@ -65,6 +65,8 @@ pub(crate) struct Endpoint {
     connector: Arc<dyn Connector>,
     address: String,
     connect_timeout: Duration,
+    /// The `grpc-timeout` of each call.
+    deadline: Option<Duration>,
     state: Arc<Mutex<State>>,
 }
 
@@ -91,11 +93,16 @@ pub(crate) async fn choose(endpoints: &[Endpoint], rng: &mut Rng) -> Option<usiz
 
 impl Endpoint {
     pub(crate) fn new(connector: Arc<dyn Connector>, address: String) -> Self {
-        Self { connector, address, connect_timeout: CONNECT_TIMEOUT, state: Arc::default() }
+        Self { connector, address, connect_timeout: CONNECT_TIMEOUT, deadline: None, state: Arc::default() }
     }
 
     pub(crate) fn with_connect_timeout(self, connect_timeout: Duration) -> Self {
         Self { connect_timeout, ..self }
+    }
+
+    /// Makes the node end each call after this time.
+    pub(crate) fn with_deadline(self, deadline: Duration) -> Self {
+        Self { deadline: Some(deadline), ..self }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -118,6 +125,10 @@ impl Endpoint {
     async fn open<Q, A>(&self, path: &str, needs_leader: bool) -> Result<Stream<Q, A>, Failure> {
         let grpc = self.connect().await?;
         let grpc = if needs_leader { grpc.with_header("hasleader", "true".to_owned()) } else { grpc };
+        let grpc = match self.deadline {
+            Some(deadline) => grpc.with_header("grpc-timeout", format!("{}m", deadline.as_millis())),
+            None => grpc,
+        };
         Ok(Stream {
             call: grpc.open(path).expect("the path and the header are valid"),
             endpoint: self.clone(),

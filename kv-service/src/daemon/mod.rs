@@ -56,7 +56,7 @@ use crate::node::data_dir::DataDirectory;
 use crate::node::proposals::Tags;
 use crate::node::wiring::{NodeParts, RunningNode, transfer_leadership};
 use crate::node::{Os, calls, peer_records};
-use crate::server::{Monitoring, Policy, Server, ServerContext, startup};
+use crate::server::{Monitoring, Policy, Server, ServerContext, await_candidate_removal, startup};
 use crate::service::{self, Budget, Service, Shared};
 use crate::store::journal::{Journal, MAX_JOURNAL_BYTES};
 use crate::store::wall_clock::WallClock;
@@ -146,7 +146,7 @@ pub(crate) struct Daemon<F: Fs = StdFs> {
     task: NodeTask,
     server: Server,
     stopping: watch::Sender<bool>,
-    service: Arc<Service>,
+    pub(crate) service: Arc<Service>,
     /// The background tasks, which run while [`serve`](Self::serve) polls them.
     background: Pin<Box<dyn Future<Output = Superseded> + Send>>,
     peers: calls::Server,
@@ -346,6 +346,7 @@ impl<F: Fs> Daemon<F> {
         let mut clients = accepting.await.unwrap_or_default();
         let store = self.service.parts().memory.activity().memory.footprint();
         clients.drain_while_progressing(&self.service, store.size()).await;
+        await_candidate_removal(&self.service).await;
         self.peers.close().await;
         self.node.shutdown().await;
         let exit = self.task.await;

@@ -5,6 +5,9 @@ use std::time::Duration;
 /// The node stops waiting once the requests have made no progress for this long.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long the node waits for the removal of the keys of the lock and election calls that it has failed.
+pub(crate) const CANDIDATE_REMOVAL_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// How often the node checks for progress.
 pub(crate) const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 

@@ -16,7 +16,6 @@ mod tags;
 #[cfg(test)]
 mod tests;
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::time::Duration;
@@ -42,7 +41,8 @@ pub(crate) enum Settled<R> {
     Applied(Applied<R>),
     /// The attempt can no longer commit.
     Superseded,
-    /// A snapshot skipped entries that could hold the attempt, or the wait ended early.
+    /// A snapshot skipped entries that could hold the attempt, the leader refused a repeated copy for good, or the wait
+    /// ended early.
     Unknown,
 }
 
@@ -72,21 +72,34 @@ impl LogWindow {
     }
 }
 
+/// A tagged command to forward.
+pub(crate) struct Proposal<F, W, R> {
+    /// Builds the request, which holds the tag's attempt for `window`.
+    pub(crate) message: F,
+    pub(crate) window: LogWindow,
+    pub(crate) deadline: Instant,
+    /// Nothing is sent once this returns false.
+    pub(crate) is_wanted: W,
+    /// Whether a local reply counts only if the leader's response is lost.
+    pub(crate) is_partial: fn(&R) -> bool,
+}
+
 impl<R> Tag<R> {
-    /// Forwards `request`, which holds this tag's attempt for `window`, and waits for the leader's response or the
-    /// local log, whichever decides first. Sends nothing once `is_wanted` returns false. If the local reply
-    /// `is_partial`, it counts only if the leader's response is lost.
-    pub(crate) async fn forward(
+    /// Forwards a proposal, and waits for the leader's response or the local log, whichever decides first.
+    pub(crate) async fn forward<M, F, W>(
         &self,
+        node: &NodeHandle<M>,
         forwarder: &Forwarder,
-        request: Message,
-        window: LogWindow,
-        deadline: Instant,
-        is_wanted: impl Fn(&Observation) -> bool,
-        is_partial: fn(&R) -> bool,
-    ) -> Outcome<R> {
-        let may_send = |observation: &Observation| observation.term == window.term && is_wanted(observation);
-        let send = || forwarder.forward_while(request.clone(), Repeat::Never, deadline, may_send);
+        Proposal { message, window, deadline, is_wanted, is_partial }: Proposal<F, W, R>,
+    ) -> Outcome<R>
+    where
+        M: StateMachine,
+        F: Fn() -> Message,
+        W: Fn(&Observation) -> bool + Clone + Send + Sync + 'static,
+    {
+        let may_send =
+            move |observation: &Observation| observation.term == window.term && is_wanted(observation);
+        let send = || forwarder.forward_while(&message, Repeat::Never, deadline, may_send.clone());
         let mut response = pin!(send());
         let scan = poll_fn(|context| self.poll_settled(window, context));
         let forwarded = tokio::select! {
@@ -105,11 +118,23 @@ impl<R> Tag<R> {
         if !matches!(forwarded, Forwarded::Unknown) {
             return Outcome::Forwarded(forwarded);
         }
-        // From here on only the log decides, because the refusal of a later copy says nothing about the first one.
+        // From here on only the log decides, because the refusal of a later copy says nothing about the first one. If
+        // the first copy never arrived, the log stays silent for the rest of the term. So after a final refusal, wait
+        // only until that copy has had the time to commit, and this node has caught up.
+        let refused = async {
+            loop {
+                resend(&send).await;
+                sleep(forwarder.election_timeout).await;
+                if node.read_index().await.is_ok() {
+                    // The node may still be handing out the replies of the entries that it has just applied.
+                    return sleep(MIN_RESEND_DELAY).await;
+                }
+            }
+        };
         tokio::select! {
             biased;
             settled = self.settle(forwarder, window, deadline) => Outcome::Settled(settled),
-            never = Box::pin(resend(send)) => match never {},
+            () = Box::pin(refused) => Outcome::Settled(Settled::Unknown),
         }
     }
 
@@ -131,11 +156,13 @@ impl<R> Tag<R> {
 }
 
 /// Keeps sending an attempt, in case only the connection failed. The delay doubles, because each copy only adds load
-/// if the leader already has the command.
-async fn resend<F: Future>(send: impl Fn() -> F) -> Infallible {
+/// if the leader already has the command. Returns once the leader's response is final.
+async fn resend<F: Future<Output = Forwarded>>(send: impl Fn() -> F) {
     let began = Instant::now();
     loop {
         sleep(began.elapsed().max(MIN_RESEND_DELAY)).await;
-        send().await;
+        if matches!(send().await, Forwarded::Done(..)) {
+            return;
+        }
     }
 }

@@ -20,7 +20,7 @@ use super::encoding::{TRAILER_BYTES, append_trailer};
 use super::protocol::Request;
 use super::replies::Replies;
 use crate::node::calls::forward::{Forwarded, Forwarder, Repeat};
-use crate::node::proposals::{LogWindow, Outcome, Settled, TAG_BYTES, Tag, Tags};
+use crate::node::proposals::{LogWindow, Outcome, Proposal, Settled, TAG_BYTES, Tag, Tags};
 
 /// The maximum delay between attempts. A leader change triggers an immediate retry.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -158,7 +158,14 @@ impl<M: StateMachine> Proposer<M> {
         let request = Request::Propose(tag.map(|tag| tag.attempt(term))).encode(command);
         let forwarded = match tag {
             Some(tag) => {
-                match tag.forward(&self.forwarder, request, window, deadline, |_| true, |_| false).await {
+                let proposal = Proposal {
+                    message: || request.clone(),
+                    window,
+                    deadline,
+                    is_wanted: |_: &Observation| true,
+                    is_partial: |_| false,
+                };
+                match tag.forward(&self.node, &self.forwarder, proposal).await {
                     Outcome::Settled(settled) => return settled.into(),
                     Outcome::Forwarded(forwarded) => forwarded,
                 }

@@ -23,6 +23,7 @@ mod rpc;
 mod shutdown;
 pub(crate) mod startup;
 
+pub(crate) use shutdown::await_candidate_removal;
 pub(crate) use etcd::kv::admitted_transaction;
 
 use std::collections::VecDeque;

@@ -9,9 +9,19 @@ use tokio::time::{Instant, timeout};
 
 use super::Clients;
 use crate::limits::shutdown::{
-    DRAIN_CHECK_INTERVAL, DRAIN_TIMEOUT, MIN_DRAIN_BYTES_PER_SECOND, MIN_DRAIN_PROGRESS_BYTES,
+    CANDIDATE_REMOVAL_TIMEOUT, DRAIN_CHECK_INTERVAL, DRAIN_TIMEOUT, MIN_DRAIN_BYTES_PER_SECOND,
+    MIN_DRAIN_PROGRESS_BYTES,
 };
 use crate::service::Service;
+
+/// Waits briefly until the failed lock and election calls have removed their keys. That needs a leader.
+pub(crate) async fn await_candidate_removal(service: &Service) {
+    tokio::select! {
+        biased;
+        _ = timeout(CANDIDATE_REMOVAL_TIMEOUT, service.candidates.closed()) => {}
+        _ = service.health().wait_for(|now| now.lacks_quorum) => {}
+    }
+}
 
 impl Clients {
     /// Waits until all clients have received their responses, but at most for `limit`. Returns whether they have.

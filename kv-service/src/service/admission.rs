@@ -4,6 +4,7 @@
 //! forwarding, and the leader runs them again. *Whole results* are the unpaginated ranges that etcd clients expect from
 //! a transaction.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -58,15 +59,6 @@ fn known_work(request: &Request) -> impl Iterator<Item = (Work, usize)> + use<> 
     (request.effect == Effect::Copies).then_some((Work::CopyingWrite, 1)).into_iter().chain(large_write)
 }
 
-/// Retries `try_reserve` until it succeeds or the client gives up.
-async fn wait_for_memory<T>(reply: &Reply, try_reserve: impl Fn() -> Option<T>) -> Result<T, Refusal> {
-    let attempt = || match reply.is_awaited() {
-        true => try_reserve().map(Ok),
-        false => Some(Err(Refusal::Busy)),
-    };
-    reply.client().memory.poll_until(attempt).await
-}
-
 impl Service {
     /// Reserves memory for the data that a request adds to the store, then executes it. Only the leader waits for the
     /// memory.
@@ -80,10 +72,11 @@ impl Service {
         }
         let service = Arc::clone(self);
         self.workers().spawn(async move {
-            let must_wait = || reply.is_awaited() && !service.is_follower() && !service.is_out_of_space();
+            let must_wait = || !service.is_follower() && !service.is_out_of_space();
             let deadline = margin_before(request.context.deadline);
-            match timeout_at(deadline, service.parts.memory.grow(bytes, must_wait)).await {
-                Ok(_) if !reply.is_awaited() => {}
+            let growth = timeout_at(deadline, service.parts.memory.grow(bytes, must_wait));
+            let Some(growth) = reply.wait(pin!(growth)).await else { return };
+            match growth {
                 Ok(growth) => {
                     service.admit_work(request, reply.with_growth(growth.unwrap_or(GrowthPermit::NONE))).await
                 }
@@ -116,12 +109,12 @@ impl Service {
         }
         let service = Arc::clone(self);
         self.workers().spawn(async move {
-            let timed_out = Err(Refusal::NotApplied(Reason::DeadlinePassed).into());
-            match timeout_at(request.context.deadline, service.wait_for_admission(&request, &reply))
-                .await
-                .unwrap_or(timed_out)
+            // Give up just before the call ends, to tell the client that the write had no effect.
+            let deadline = margin_before(request.context.deadline);
+            let admission = timeout_at(deadline, service.wait_for_admission(&request, &reply));
+            let Some(admission) = reply.wait(pin!(admission)).await else { return };
+            match admission.unwrap_or_else(|_elapsed| Err(Refusal::NotApplied(Reason::DeadlinePassed).into()))
             {
-                Ok(_) if !reply.is_awaited() => {}
                 Ok(admitted) => service.execute(request, reply.with_admission(admitted)).await,
                 Err(Rejected::Refused(refusal)) => reply.send(service.refused(refusal)),
                 Err(Rejected::TooLarge { bytes, limit_bytes }) => {
@@ -164,12 +157,12 @@ impl Service {
         // `wants_whole_results` also raises the limit on copied bytes. So a write that copies values, such as an
         // append, takes this path even if it returns no values.
         if caller.wants_whole_results && (request.costs.returns_values || request.effect == Effect::Copies) {
-            admitted = self.admit_large_results(request, reply).await?;
+            admitted = self.admit_large_results(request, reply).await;
             if request.effect == Effect::Copies {
                 self.check_copies(&request.command).await?;
             }
         } else if self.reserves_results(request, reply) {
-            admitted.results = Some(wait_for_memory(reply, || client.try_reserve_results()).await?);
+            admitted.results = Some(client.memory.poll_until(|| client.try_reserve_results()).await);
         }
         let scan = match request.costs.reads_ranges {
             true => Some((
@@ -191,9 +184,9 @@ impl Service {
     ///
     /// Invariant (no hold-and-wait): a write that waits for memory holds neither a permit nor a reservation. Otherwise
     /// the reservations of waiting writes could use up the memory that each of them needs.
-    async fn admit_large_results(&self, request: &Request, reply: &Reply) -> Result<Admitted, Refusal> {
+    async fn admit_large_results(&self, request: &Request, reply: &Reply) -> Admitted {
         let try_reserve = || {
-            if !reply.is_awaited() || !reply.has_memory(MAX_RESULT_BYTES) {
+            if !reply.has_memory(MAX_RESULT_BYTES) {
                 return None;
             }
             let mut admitted = Admitted::default();
@@ -203,11 +196,11 @@ impl Service {
             Some(admitted)
         };
         loop {
-            drop(wait_for_memory(reply, try_reserve).await?);
+            drop(reply.client().memory.poll_until(try_reserve).await);
             let permit = self.permit(reply.client(), Work::LargeResults).await;
             if let Some(mut admitted) = try_reserve() {
                 admitted.permits.push(permit);
-                return Ok(admitted);
+                return admitted;
             }
         }
     }

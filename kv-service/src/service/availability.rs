@@ -22,6 +22,8 @@ use crate::tasks::notifier::Notifier;
 pub(crate) struct Condition {
     /// The node has had no leader for two election timeouts.
     pub(crate) is_leader_missing: bool,
+    /// The node has no leader, and for two election timeouts has found no quorum that is electing one.
+    pub(crate) lacks_quorum: bool,
     /// The node has had no leader for [`NO_LEADER_TIMEOUT`].
     pub(crate) has_lost_leader: bool,
     /// The node is serving watches but has not caught up with the leader for a long time, possibly due to a hung disk.

@@ -193,6 +193,11 @@ impl Budget {
         bytes + bytes / 4
     }
 
+    #[cfg(all(test, tokio_unstable, feature = "slow-tests"))]
+    pub(super) fn held_by_calls(&self) -> usize {
+        self.used.sum(&[Use::Running, Use::Results])
+    }
+
     /// The number of connections and streams that were closed because they held memory that others needed.
     pub(crate) fn evictions(&self) -> u64 {
         self.evictions.load(Relaxed)

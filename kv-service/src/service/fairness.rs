@@ -99,6 +99,11 @@ impl Permits {
         Arc::strong_count(&self.0[work as usize]) > 1
     }
 
+    #[cfg(all(test, tokio_unstable, feature = "slow-tests"))]
+    pub(super) fn any_in_use(&self) -> bool {
+        Work::ALL.into_iter().any(|work| self.is_in_use(work))
+    }
+
     /// Acquires permits from `connection`, and then from the node (`self`).
     pub(super) async fn acquire(&self, connection: &Self, work: Work, size: usize) -> Permit {
         let _connection = connection

@@ -9,6 +9,7 @@
 
 mod legacy_leader;
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -16,19 +17,19 @@ use kv_client::command;
 use kv_client::protocol::{Body, Reason, Refusal, decode_head};
 use raft_core::RoleName;
 use raft_core::node::Observation;
-use raft_core::types::LogIndex;
+use raft_core::types::{LogIndex, Term};
 use tokio::time::{Instant, timeout_at};
 
 pub(super) use legacy_leader::OldLeader;
 
+use super::cancellation::Cancellation;
 use super::peers::{ForwardedRequest, PeerRequest, appends_entry, decode_response};
 use super::reply::{Reply, ServiceResponse};
 use super::request::{Request, margin_before};
 use super::writes::{Identity, allows_tags};
-use super::{AFTER_ALL_KEYS, Service, Stage, Work};
-use crate::node::calls::Message;
+use super::{AFTER_ALL_KEYS, Parts, Service, Stage, Work};
 use crate::node::calls::forward::{Forwarded, Repeat};
-use crate::node::proposals::{LogWindow, Outcome};
+use crate::node::proposals::{LogWindow, Outcome, Proposal};
 use crate::store::Applied;
 use crate::tasks::workers::spawn;
 
@@ -63,28 +64,29 @@ impl Service {
         let service = Arc::clone(self);
         spawn(async move {
             let _permit = match is_long_read(&request.body) {
-                true => {
-                    match service.permit_for_read(&reply, Work::ForwardedRead, request.context.deadline).await
-                    {
-                        Ok(permit) => Some(permit),
-                        Err(refusal) => return reply.send(service.refused(refusal)),
-                    }
-                }
+                true => match reply.wait(service.permit(reply.client(), Work::ForwardedRead)).await {
+                    Some(permit) => Some(permit),
+                    None => return,
+                },
                 false => None,
             };
             let deadline = margin_before(request.context.deadline);
-            let route = match identity {
-                Identity::LocalTag { .. } => service.forward_tagged(&request, &reply, deadline).await,
-                _ => service.forward_untagged(&request, deadline).await,
+            let Some(route) = service.ask_leader(identity, &request, &mut reply, deadline).await else {
+                return;
             };
             let response = match route {
                 Route::Answered(response) => response,
                 Route::OldLeader => {
                     let user = request.context.caller.user;
-                    service.forward_to_old_leader(user, &request.body, &request.command, deadline).await
+                    let response =
+                        service.forward_to_old_leader(user, &request.body, &request.command, deadline);
+                    let Some(response) = reply.wait(Box::pin(response)).await else { return };
+                    response
                 }
-                Route::Local if !reply.is_awaited() => return,
-                Route::Local => return service.admit_request(request, reply.without_admission()).await,
+                Route::Local => {
+                    reply.release_admission();
+                    return service.admit_request(request, reply).await;
+                }
             };
             let must_wait_for_apply = appends_entry(&request.body) && response.result.is_ok();
             drop(request);
@@ -92,42 +94,80 @@ impl Service {
             // If the node stops or does not catch up in time, the client gets the response anyway, because the leader
             // has applied the write.
             let index = LogIndex(response.index);
-            if must_wait_for_apply
-                && let Ok(Ok(())) = timeout_at(deadline, service.parts.node.wait_applied(index)).await
-            {
+            let node = &service.parts.node;
+            if must_wait_for_apply && node.applied_index() < index {
+                reply.cancellation().run(pin!(timeout_at(deadline, node.wait_applied(index)))).await;
+            }
+            if must_wait_for_apply && node.applied_index() >= index {
                 service.last_reported.record(response.revision, index);
             }
             reply.send(response);
         });
     }
 
-    async fn forward_untagged(&self, request: &Request, deadline: Instant) -> Route {
+    /// Returns `None` if the call ends first.
+    async fn ask_leader(
+        &self,
+        identity: Identity,
+        request: &Request,
+        reply: &mut Reply,
+        deadline: Instant,
+    ) -> Option<Route> {
+        if let Some(refusal) = self.refusal_if_removed() {
+            return Some(refusal);
+        }
+        let leader = reply.wait(pin!(self.parts.forwarder.wait_for_leader(deadline))).await?;
+        let Some(Observation { term, .. }) = leader else {
+            return Some(self.route(Forwarded::NotApplied, deadline));
+        };
+        let cancellation = reply.cancellation().clone();
+        if let Identity::LocalTag { .. } = identity {
+            let _awaited = self.await_results(reply);
+            reply.wait_for_outcome(pin!(self.forward_tagged(request, term, cancellation, deadline))).await
+        } else {
+            reply.wait_for_outcome(pin!(self.forward_untagged(request, cancellation, deadline))).await
+        }
+    }
+
+    async fn forward_untagged(
+        &self,
+        request: &Request,
+        cancellation: Cancellation,
+        deadline: Instant,
+    ) -> Route {
         let is_change = request.body.is_write() && !matches!(request.body, Body::RenewLease { .. });
         let repeat = if is_change { Repeat::Never } else { Repeat::Allowed };
         let message =
-            PeerRequest::Forward(ForwardedRequest::new(request, deadline)).encode(request.command.clone());
-        self.send_to_leader(message, repeat, deadline).await
+            || PeerRequest::Forward(ForwardedRequest::new(request, deadline)).encode(request.command.clone());
+        let is_wanted = move |_: &Observation| !cancellation.has_ended();
+        self.route(self.parts.forwarder.forward_while(message, repeat, deadline, is_wanted).await, deadline)
     }
 
-    async fn forward_tagged(&self, request: &Request, reply: &Reply, deadline: Instant) -> Route {
-        if let Some(refusal) = self.refusal_if_removed() {
-            return refusal;
-        }
-        let forwarder = &self.parts.forwarder;
-        let Some(Observation { term, .. }) = forwarder.wait_for_leader(deadline).await else {
-            return self.route(Forwarded::NotApplied, deadline);
+    async fn forward_tagged(
+        &self,
+        request: &Request,
+        term: Term,
+        cancellation: Cancellation,
+        deadline: Instant,
+    ) -> Route {
+        let Parts { node, forwarder, tags, .. } = &self.parts;
+        let tag = tags.next();
+        let message = || {
+            PeerRequest::Propose(tag.attempt(term), ForwardedRequest::new(request, deadline))
+                .encode(request.command.clone())
         };
-        let _awaited = self.await_results(reply);
-        let tag = self.parts.tags.next();
-        let window = LogWindow::new(&self.parts.node, term);
-        let message = PeerRequest::Propose(tag.attempt(term), ForwardedRequest::new(request, deadline))
-            .encode(request.command.clone());
-        // A new leader can discard the uncommitted configuration that raised the cluster version.
-        let is_wanted = |observation: &Observation| allows_tags(observation) && reply.is_awaited();
-        // The leader may have memory for results that this node had to omit.
-        let is_partial =
-            |applied: &Applied| matches!(applied.outcome, command::Outcome::Ran { dropped: true, .. });
-        match tag.forward(forwarder, message, window, deadline, is_wanted, is_partial).await {
+        let proposal = Proposal {
+            message,
+            window: LogWindow::new(node, term),
+            deadline,
+            // A new leader can discard the uncommitted configuration that raised the cluster version.
+            is_wanted: move |observation: &Observation| allows_tags(observation) && !cancellation.has_ended(),
+            // The leader may have memory for results that this node had to omit.
+            is_partial: |applied: &Applied| {
+                matches!(applied.outcome, command::Outcome::Ran { dropped: true, .. })
+            },
+        };
+        match tag.forward(node, forwarder, proposal).await {
             Outcome::Forwarded(forwarded) => self.route(forwarded, deadline),
             Outcome::Settled(settled) => Route::Answered(self.settled_response(settled, deadline)),
         }
@@ -138,7 +178,7 @@ impl Service {
         if self.is_stalled().await {
             return Err(WriteCheckError::Stalled);
         }
-        let request = PeerRequest::Progress.encode(Bytes::new());
+        let request = || PeerRequest::Progress;
         let Route::Answered(response) = self.send_to_leader(request, Repeat::Allowed, deadline).await else {
             return Ok(());
         };
@@ -150,11 +190,18 @@ impl Service {
         }
     }
 
-    pub(super) async fn send_to_leader(&self, request: Message, repeat: Repeat, deadline: Instant) -> Route {
+    /// Calls `request` for each attempt, so that the leader learns how much time is left.
+    pub(super) async fn send_to_leader(
+        &self,
+        request: impl Fn() -> PeerRequest,
+        repeat: Repeat,
+        deadline: Instant,
+    ) -> Route {
         if let Some(refusal) = self.refusal_if_removed() {
             return refusal;
         }
-        self.route(self.parts.forwarder.forward(request, repeat, deadline).await, deadline)
+        let message = || request().encode(Bytes::new());
+        self.route(self.parts.forwarder.forward_while(message, repeat, deadline, |_| true).await, deadline)
     }
 
     fn refusal_if_removed(&self) -> Option<Route> {

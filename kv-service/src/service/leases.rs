@@ -7,10 +7,9 @@ use kv_client::protocol::{Answer, LeaseStatus, Refusal, encode_head};
 use raft_core::RoleName;
 use raft_core::node::Consistency;
 use raft_core::types::Term;
-use tokio::time::Instant;
 
 use super::reply::Reply;
-use super::{Service, Work};
+use super::{Client, Service, Work};
 use crate::limits::{MAX_INLINE_LEASE_ITEMS, MAX_LEASE_PAGE_BYTES, MAX_LEASES_PER_PAGE};
 use crate::store::{Lease, Store};
 use crate::tasks::lease_expiry::LeaseTimes;
@@ -21,21 +20,16 @@ pub(crate) const AFTER_ALL_KEYS: [u8; MAX_KEY_BYTES] = [u8::MAX; MAX_KEY_BYTES];
 
 impl Service {
     /// Responds with a lease's status and one page of its keys.
-    pub(super) fn show_lease(
-        self: &Arc<Self>,
-        lease: u64,
-        after: Vec<u8>,
-        user: UserId,
-        deadline: Instant,
-        reply: Reply,
-    ) {
+    pub(super) fn show_lease(self: &Arc<Self>, lease: u64, after: Vec<u8>, user: UserId, reply: Reply) {
         let service = Arc::clone(self);
         spawn(async move {
-            let response = match service.lease(lease, after, user, deadline, &reply).await {
-                Ok((answer, keys)) => service.response(Ok(answer), keys.into()),
-                Err(refusal) => service.refused(refusal),
+            let response = async {
+                match service.lease(lease, after, user, reply.client()).await {
+                    Ok((answer, keys)) => service.response(Ok(answer), keys.into()),
+                    Err(refusal) => service.refused(refusal),
+                }
             };
-            reply.send(response);
+            reply.send_when_ready(response).await;
         });
     }
 
@@ -44,8 +38,7 @@ impl Service {
         id: u64,
         after: Vec<u8>,
         user: UserId,
-        deadline: Instant,
-        reply: &Reply,
+        client: &Client,
     ) -> Result<(Answer, Vec<u8>), Refusal> {
         let wants_keys = after != AFTER_ALL_KEYS;
         let size = move |store: &Store| if wants_keys { store.count_keys_of_lease(id) } else { 0 };
@@ -68,29 +61,25 @@ impl Service {
             }
             Ok((Answer::Lease { status: status(store, &times, now, lease), more }, page))
         };
-        self.read_leases(reply, deadline, size, show).await
+        self.read_leases(client, size, show).await
     }
 
     /// Lists up to [`MAX_LEASES_PER_PAGE`] leases whose ids are greater than `after`, in ascending order. As in
     /// etcd, the user must be allowed to read all their keys.
-    pub(super) fn list_leases(self: &Arc<Self>, after: u64, user: UserId, deadline: Instant, reply: Reply) {
+    pub(super) fn list_leases(self: &Arc<Self>, after: u64, user: UserId, reply: Reply) {
         let service = Arc::clone(self);
         spawn(async move {
-            let response = match service.leases(after, user, deadline, &reply).await {
-                Ok(leases) => service.response(Ok(Answer::Leases), encode_head(&leases).into()),
-                Err(refusal) => service.refused(refusal),
+            let response = async {
+                match service.leases(after, user, reply.client()).await {
+                    Ok(leases) => service.response(Ok(Answer::Leases), encode_head(&leases).into()),
+                    Err(refusal) => service.refused(refusal),
+                }
             };
-            reply.send(response);
+            reply.send_when_ready(response).await;
         });
     }
 
-    async fn leases(
-        &self,
-        after: u64,
-        user: UserId,
-        deadline: Instant,
-        reply: &Reply,
-    ) -> Result<Vec<LeaseStatus>, Refusal> {
+    async fn leases(&self, after: u64, user: UserId, client: &Client) -> Result<Vec<LeaseStatus>, Refusal> {
         let times = self.parts.shared.leases.clone();
         let list = move |store: &Store, now| {
             store.access().rights(user)?;
@@ -99,7 +88,7 @@ impl Service {
                 |lease: Lease| store.may_list(user, lease.id).map(|()| status(store, &times, now, lease));
             following.take(MAX_LEASES_PER_PAGE).map(to_status).collect::<Result<Vec<_>, _>>()
         };
-        self.read_leases(reply, deadline, |store| store.stats().leases, list).await
+        self.read_leases(client, |store| store.stats().leases, list).await
     }
 
     /// Calls `read` with the leader's store and the cluster time in microseconds. `size` returns the number of keys or
@@ -107,8 +96,7 @@ impl Service {
     /// `Work::LongRead` permit and runs on another thread.
     async fn read_leases<T: Send + 'static>(
         &self,
-        reply: &Reply,
-        deadline: Instant,
+        client: &Client,
         size: impl FnOnce(&Store) -> u64 + Send + 'static,
         read: impl FnOnce(&Store, u64) -> Result<T, AccessError> + Send + 'static,
     ) -> Result<T, Refusal> {
@@ -121,7 +109,7 @@ impl Service {
         let (outcome, stats) = match result.map_err(|error| self.read_refusal(error))? {
             Ok(result) => result,
             Err(read) => {
-                let permit = self.permit_for_read(reply, Work::LongRead, deadline).await?;
+                let permit = self.permit(client, Work::LongRead).await;
                 // Copy after the wait, so that queued requests do not pin old state in memory.
                 let store = self.clone_store().await?;
                 let result = tokio::task::spawn_blocking(move || (read(&store), permit));

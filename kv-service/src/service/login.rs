@@ -280,7 +280,9 @@ impl Service {
         spawn(async move {
             let supports_bcrypt = service.cluster_version() >= Some(VERSION_3);
             let bcrypt_cost = service.parts.config.bcrypt_cost.filter(|_| supports_bcrypt);
-            let Some(change) = service.logins.hash_password(change, bcrypt_cost).await else {
+            let hashing = Box::pin(service.logins.hash_password(change, bcrypt_cost));
+            let Some(hashed) = reply.wait(hashing).await else { return };
+            let Some(change) = hashed else {
                 return reply.send(service.refused(Refusal::Busy));
             };
             let command =
@@ -300,26 +302,23 @@ impl Service {
     }
 
     /// Responds with the users and roles that `user` may see.
-    pub(super) fn show_access(self: &Arc<Self>, user: UserId, deadline: Instant, reply: Reply) {
+    pub(super) fn show_access(self: &Arc<Self>, user: UserId, reply: Reply) {
         let service = Arc::clone(self);
         self.workers().spawn(async move {
-            if let Err(refusal) = service.catch_up().await {
-                return reply.send(service.refused(refusal));
-            }
-            let _permit = match service.permit_for_read(&reply, Work::Read, deadline).await {
-                Ok(permit) => permit,
-                Err(refusal) => return reply.send(service.refused(refusal)),
+            let response = async {
+                if let Err(refusal) = service.catch_up().await {
+                    return service.refused(refusal);
+                }
+                let _permit = service.permit(reply.client(), Work::Read).await;
+                // Yield while holding the permit. Otherwise no other request would ever have to wait for the permit, so
+                // it would limit nothing.
+                yield_now().await;
+                match service.access().list(user) {
+                    Ok(list) => service.response(Ok(Answer::Access), encode_head(&list).into()),
+                    Err(error) => service.refused(Refusal::Access(error)),
+                }
             };
-            // Yield while holding the permit. Otherwise no other request would ever have to wait for the permit, so it
-            // would limit nothing.
-            yield_now().await;
-            if !reply.is_awaited() {
-                return reply.send(service.refused(Refusal::Busy));
-            }
-            reply.send(match service.access().list(user) {
-                Ok(list) => service.response(Ok(Answer::Access), encode_head(&list).into()),
-                Err(error) => service.refused(Refusal::Access(error)),
-            });
+            reply.send_when_ready(response).await;
         });
     }
 

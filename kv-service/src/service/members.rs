@@ -16,7 +16,7 @@ use raft_core::configuration::{ChangeError, Member, MemberChange, MemberRole};
 use raft_core::error::{ProposeError, TransferError};
 use raft_core::node::{Consistency, TransferLeadershipError};
 use raft_core::types::{EntryId, NodeId};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use super::Service;
 use super::reply::{Reply, ServiceResponse};
@@ -32,21 +32,10 @@ pub(super) enum MemberRequest {
 }
 
 impl Service {
-    /// Executes the request in its own task. If the request is not complete at `deadline`, the
-    /// client gets an error.
-    pub(super) fn spawn_member_request(
-        self: &Arc<Self>,
-        request: MemberRequest,
-        user: UserId,
-        deadline: Instant,
-        reply: Reply,
-    ) {
+    /// Executes the request in its own task.
+    pub(super) fn spawn_member_request(self: &Arc<Self>, request: MemberRequest, user: UserId, reply: Reply) {
         let service = Arc::clone(self);
-        spawn(async move {
-            if let Ok(response) = timeout_at(deadline, service.perform_member_request(request, user)).await {
-                reply.send(response);
-            }
-        });
+        spawn(async move { reply.send_when_ready(service.perform_member_request(request, user)).await });
     }
 
     async fn perform_member_request(&self, request: MemberRequest, user: UserId) -> ServiceResponse {

@@ -15,8 +15,10 @@ mod backpressure;
 mod backups;
 mod budget;
 mod call;
+mod cancellation;
 mod client;
 mod divergence;
+mod elections;
 mod fairness;
 mod forward;
 mod guards;
@@ -59,13 +61,14 @@ use raft_net::connector::Connector;
 use raft_net::tls::Tls;
 use raft_net::{Local, Statistics};
 use tokio::sync::Semaphore;
-use tokio::sync::watch::Receiver;
-use tokio::time::{Instant, timeout_at};
+use tokio::sync::watch::{Receiver, Sender};
+use tokio::time::Instant;
 
 pub(crate) use availability::{Condition, Health};
 pub(crate) use backpressure::Backpressure;
 pub(crate) use backups::WithoutLeader;
 pub(crate) use budget::{Account, Budget, Share, Use, WindowGrant};
+pub(crate) use cancellation::Withdrawal;
 pub(crate) use client::Client;
 use fairness::Permits;
 pub(crate) use fairness::{Permit, Work};
@@ -133,6 +136,8 @@ pub(crate) struct Service {
     peer_client: Arc<Client>,
     /// Limits the number of backups that the node sends at the same time.
     pub(crate) backup_downloads: Arc<Semaphore>,
+    /// Each lock or election call subscribes to this channel for as long as it may have a key to remove.
+    pub(crate) candidates: Sender<()>,
 }
 
 /// The parts of a node that a [`Service`] uses.
@@ -218,6 +223,7 @@ impl Service {
             logins: Logins::default(),
             was_full: AtomicBool::new(false),
             backup_downloads: Arc::new(Semaphore::new(MAX_BACKUPS_PER_NODE)),
+            candidates: Sender::default(),
         }
     }
 
@@ -234,6 +240,12 @@ impl Service {
     /// Whether the node is working on a long read.
     pub(crate) fn has_long_reads(&self) -> bool {
         self.permits.is_in_use(Work::LongRead) || self.permits.is_in_use(Work::VeryLongRead)
+    }
+
+    /// Whether any request holds a permit or memory, or waits for a change.
+    #[cfg(all(test, tokio_unstable, feature = "slow-tests"))]
+    pub(crate) fn holds_resources(&self) -> bool {
+        self.permits.any_in_use() || self.parts.budget.held_by_calls() > 0 || self.watches().count() > 0
     }
 
     /// The name and the addresses of this node.
@@ -254,13 +266,6 @@ impl Service {
         self.permits.acquire(&client.permits, work, 1).await
     }
 
-    /// Waits for a read permit. Gives up at the deadline, so that an expired read does not delay later reads on its
-    /// connection.
-    async fn permit_for_read(&self, reply: &Reply, work: Work, deadline: Instant) -> Result<Permit, Refusal> {
-        let permit = timeout_at(deadline, self.permit(reply.client(), work)).await;
-        permit.ok().filter(|_| reply.is_awaited()).ok_or(Refusal::NotApplied(Reason::DeadlinePassed))
-    }
-
     fn try_permit(&self, client: &Client, work: Work) -> Option<Permit> {
         self.permits.try_acquire(&client.permits, work, 1)
     }
@@ -271,16 +276,6 @@ impl Service {
 
     pub(crate) fn has_leader(&self) -> bool {
         self.observed.borrow().leader.is_some()
-    }
-
-    /// Waits out a brief election, such as after a clean restart. Returns whether there is a leader.
-    pub(crate) async fn wait_for_leader(&self, deadline: Instant) -> bool {
-        tokio::select! {
-            biased;
-            _ = self.health().wait_for(|now| now.is_leader_missing) => {}
-            _ = self.parts.forwarder.wait_for_leader(deadline) => {}
-        }
-        self.has_leader()
     }
 
     /// Whether this node is a member that does not vote.
@@ -343,46 +338,38 @@ impl Service {
         } = request;
         match body {
             Body::Write { .. } if effect == Effect::None => {
-                return self.read(
-                    Read::new(ReadTarget::Transaction(command), user, deadline, share, reply)
-                        .for_caller(caller),
-                );
+                let read = Read::new(ReadTarget::Transaction(command), user, share, reply);
+                return self.read(read.for_caller(caller));
             }
             Body::Write { .. } => {
                 let command = lease_ttl_ms.map_or(command, |ttl_ms| self.lease_ids.grant(ttl_ms));
                 return self.write(identity, caller, command, share, reply);
             }
             Body::Read { consistency, min_revision, query } => {
-                let read = Read::new(ReadTarget::Query(query), user, deadline, share, reply);
+                let read = Read::new(ReadTarget::Query(query), user, share, reply);
                 let waits = !caller.no_revision_wait;
                 return self.read(read.with_consistency(consistency, min_revision).wait_for_revision(waits));
             }
             Body::Watch(query) => self.watch(query, user, deadline, share, reply),
             Body::RenewLease { lease } => self.renew_lease(lease, user, deadline, reply.in_task(share)),
-            Body::Lease { lease, after } => {
-                self.show_lease(lease, after, user, deadline, reply.in_task(share))
-            }
-            Body::Leases { after } => self.list_leases(after, user, deadline, reply.in_task(share)),
+            Body::Lease { lease, after } => self.show_lease(lease, after, user, reply.in_task(share)),
+            Body::Leases { after } => self.list_leases(after, user, reply.in_task(share)),
             Body::Hash { revision } => {
-                let read = Read::new(ReadTarget::Hash(revision), user, deadline, share, reply);
+                let read = Read::new(ReadTarget::Hash(revision), user, share, reply);
                 return self.read(read.with_consistency(Consistency::Serializable, 0));
             }
             Body::Status => {
                 let (service, reply) = (Arc::clone(self), reply.in_task(share));
-                spawn(async move { reply.send(service.status_response().await) });
+                spawn(async move { reply.send_when_ready(service.status_response()).await });
             }
             Body::ChangeMembers { changes, force } => {
-                self.spawn_member_request(
-                    MemberRequest::Members { changes, force },
-                    user,
-                    deadline,
-                    reply.in_task(share),
-                );
+                let request = MemberRequest::Members { changes, force };
+                self.spawn_member_request(request, user, reply.in_task(share));
             }
             Body::ChangeAccess(change) => self.change_access(change, user, reply.in_task(share)),
-            Body::Access => self.show_access(user, deadline, reply.in_task(share)),
+            Body::Access => self.show_access(user, reply.in_task(share)),
             Body::MoveLeader { to } => {
-                self.spawn_member_request(MemberRequest::Leader { to }, user, deadline, reply.in_task(share))
+                self.spawn_member_request(MemberRequest::Leader { to }, user, reply.in_task(share))
             }
             Body::Members => {
                 let members = Answer::Members(self.members());

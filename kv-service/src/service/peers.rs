@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use kv_client::command::UserId;
 use kv_client::protocol::{
     self, Answer, BadRequest, Body, ChangeRefusal, NodeReport, NodeStatus, Reason, Refusal, decode_head,
@@ -19,7 +20,7 @@ use raft_core::types::{EntryId, LogIndex, NodeId, Term};
 use raft_net::{PeerStream, open_stream};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::reply::{CallId, Reply, ReplySink, ServiceResponse};
 use super::request::millis_until;
@@ -122,6 +123,10 @@ impl ReplySink for PeerSink {
         !self.responder.is_closed() && Instant::now() < self.deadline
     }
 
+    fn ended(&self, _: CallId) -> BoxFuture<'_, ()> {
+        Box::pin(async { _ = timeout_at(self.deadline, self.responder.closed()).await })
+    }
+
     fn respond(&self, _: CallId, ServiceResponse { revision, term, index, result, data }: ServiceResponse) {
         let verdict = match &result {
             Ok(_) if self.has_entry => {
@@ -164,6 +169,7 @@ impl Handler for Service {
             Reply::new(
                 Arc::new(PeerSink { client: Arc::clone(&self.peer_client), responder, deadline, has_entry }),
                 CallId(0),
+                deadline,
             )
         };
         match decode_head(&request.head) {
@@ -180,7 +186,9 @@ impl Handler for Service {
             Ok(PeerRequest::Renew { deadline_ms, user, leases }) if is_member => {
                 let deadline = began + self.request_timeout(deadline_ms);
                 let reply = reply(deadline, false);
-                spawn(async move { reply.send(service.serve_renewals(&leases, user, deadline).await) });
+                spawn(
+                    async move { reply.send_when_ready(service.serve_renewals(&leases, user, deadline)).await },
+                );
             }
             Ok(PeerRequest::Claim(node)) => {
                 let reply = reply(began + CLAIM_TIMEOUT, false);
@@ -189,7 +197,7 @@ impl Handler for Service {
             Ok(PeerRequest::Edit { deadline_ms, user, edit }) if is_member => {
                 let deadline = began + self.request_timeout(deadline_ms);
                 let reply = reply(deadline, false);
-                spawn(async move { reply.send(service.handle_edit(&edit, user, deadline).await) });
+                spawn(async move { reply.send_when_ready(service.handle_edit(&edit, user, deadline)).await });
             }
             Ok(PeerRequest::Counts) if is_member => {
                 let reply = reply(began + PEER_COUNTS_TIMEOUT, false);
@@ -313,15 +321,22 @@ impl Service {
         self.call_members(&PeerRequest::AdmitRecorded(member)).await;
     }
 
+    /// Requests the status of a member over its peer port.
+    pub(super) async fn query_member(&self, id: NodeId) -> Result<Option<StatusMessage>, CallError> {
+        let request = PeerRequest::Status.encode(Bytes::new());
+        let response =
+            self.parts.forwarder.calls.call(id, None, request, sleep(self.status_timeout())).await?;
+        Ok(decode_status(response.message))
+    }
+
     /// Requests the status of a member. Returns `None` if the member does not answer in time.
     pub(crate) async fn member_report(&self, id: NodeId, client_address: &str) -> Option<NodeReport> {
-        let request = PeerRequest::Status.encode(Bytes::new());
-        match self.parts.forwarder.calls.call(id, None, request, sleep(self.status_timeout())).await {
+        match self.query_member(id).await {
             Err(CallError::OldPeer) => self
                 .query_old_peer(client_address, cluster_credentials(&self.parts.shared.access))
                 .await
                 .map(NodeReport::from),
-            response => decode_status(response.ok()?.message).map(|message| message.report),
+            response => response.ok()?.map(|message| message.report),
         }
     }
 

@@ -15,7 +15,7 @@ use raft_core::configuration::Configuration;
 use raft_core::error::ReadError;
 use raft_core::node::{self, Submitted};
 use raft_core::types::{EntryId, LogIndex};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::sleep;
 
 use super::budget::{Share, Use};
 use super::fairness::{Permit, Work};
@@ -38,7 +38,6 @@ pub(super) struct Read {
     waits_for_revision: bool,
     /// Whether a transaction's ranges are returned unpaginated.
     full_results: bool,
-    deadline: Instant,
     /// The memory reserved for the request, which is released after the read.
     _share: Share,
     reply: Reply,
@@ -57,13 +56,7 @@ pub(super) enum ReadTarget {
 }
 
 impl Read {
-    pub(super) const fn new(
-        target: ReadTarget,
-        user: UserId,
-        deadline: Instant,
-        share: Share,
-        reply: Reply,
-    ) -> Self {
+    pub(super) const fn new(target: ReadTarget, user: UserId, share: Share, reply: Reply) -> Self {
         let (consistency, min_revision, waits_for_revision) = (Consistency::Linearizable, 0, true);
         let (permit, retry_delay) = (None, Duration::ZERO);
         Self {
@@ -73,7 +66,6 @@ impl Read {
             min_revision,
             waits_for_revision,
             full_results: false,
-            deadline,
             _share: share,
             reply,
             permit,
@@ -239,7 +231,7 @@ impl Service {
                 sleep(read.retry_delay).await;
                 service.parts.node.wait_applied(applied_index.next()).await
             };
-            if let Ok(Ok(())) = timeout_at(read.deadline, applied).await {
+            if let Some(Ok(())) = read.reply.cancellation().run(applied).await {
                 read.retry_delay = read.retry_delay * 5 / 4 + Duration::from_millis(1);
                 service.read(read).await;
             }
@@ -253,12 +245,9 @@ impl Service {
         read.reply.enter(Stage::Queue);
         let service = Arc::clone(self);
         self.workers().spawn(async move {
-            match service.permit_for_read(&read.reply, work, read.deadline).await {
-                Ok(permit) => {
-                    let permit = Some((work, permit));
-                    service.read(Read { permit, consistency: Consistency::Serializable, ..read }).await;
-                }
-                Err(refusal) => read.reply.send(service.refused(refusal)),
+            if let Some(permit) = read.reply.wait(service.permit(read.reply.client(), work)).await {
+                let permit = Some((work, permit));
+                service.read(Read { permit, consistency: Consistency::Serializable, ..read }).await;
             }
         });
     }

@@ -62,12 +62,12 @@ impl Service {
         loop {
             let route = match self.is_follower() {
                 true => {
-                    let request = PeerRequest::Renew {
+                    let request = || PeerRequest::Renew {
                         deadline_ms: millis_until(deadline),
                         user,
                         leases: leases.to_vec(),
                     };
-                    self.send_to_leader(request.encode(Bytes::new()), Repeat::Allowed, deadline).await
+                    self.send_to_leader(request, Repeat::Allowed, deadline).await
                 }
                 false => Route::Local,
             };
@@ -100,13 +100,16 @@ impl Service {
     pub(super) fn renew_lease(self: &Arc<Self>, lease: u64, user: UserId, deadline: Instant, reply: Reply) {
         let service = Arc::clone(self);
         spawn(async move {
-            let answer =
-                service.renew_locally(&[lease], user, deadline).await.and_then(|results| match results[0] {
+            let response = async {
+                let results = service.renew_locally(&[lease], user, deadline).await;
+                let answer = results.and_then(|results| match results[0] {
                     Renewed::Done { ttl_ms } => Ok(Answer::LeaseRenewed { ttl_ms }),
                     Renewed::Unknown => Ok(Answer::Applied(Outcome::LeaseUnknown { lease })),
                     Renewed::Denied(error) => Err(Refusal::Access(error)),
                 });
-            reply.send(service.response(answer, Bytes::new()));
+                service.response(answer, Bytes::new())
+            };
+            reply.send_when_ready(response).await;
         });
     }
 

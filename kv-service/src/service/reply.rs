@@ -1,16 +1,19 @@
 //! The service's responses, and the [`ReplySink`] trait through which each protocol delivers them.
 
+use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use kv_client::command::{KEPT_RESULT_BYTES, MAX_RESULT_BYTES, Outcome};
 use kv_client::protocol::{Answer, Body, Reason, Refusal};
 use tokio::time::Instant;
 
 use super::admission::Admitted;
 use super::budget::{Share, Use};
+use super::cancellation::Cancellation;
 use super::client::Client;
-use super::request::Request;
+use super::request::{Request, timeout_refusal};
 use super::top::{Stage, Trace, WatchGuard};
 use crate::limits::TASK_COST_BYTES;
 use crate::memory::GrowthPermit;
@@ -56,6 +59,14 @@ pub(crate) trait ReplySink: Send + Sync + 'static {
     /// Whether the client is still waiting for the response.
     fn is_awaited(&self, call: CallId) -> bool;
 
+    /// Completes when the client stops waiting. A call has at most one such future at a time.
+    fn ended(&self, call: CallId) -> BoxFuture<'_, ()>;
+
+    /// Whether the sink needs the outcome of a write that is on its way when the call ends.
+    fn needs_outcome(&self) -> bool {
+        false
+    }
+
     /// Sends a response. Does nothing if one was already sent or the deadline has passed.
     fn respond(&self, call: CallId, response: ServiceResponse);
 
@@ -65,12 +76,11 @@ pub(crate) trait ReplySink: Send + Sync + 'static {
 
 /// A handle for responding to one request. Only the first response is delivered.
 pub(crate) struct Reply {
-    sink: Arc<dyn ReplySink>,
-    call: CallId,
+    cancellation: Cancellation,
     metrics: Option<(Arc<Requests>, Kind, Instant)>,
     /// Whether the request is read-only, and therefore safe to retry.
     is_read: bool,
-    admitted: Option<Arc<Admitted>>,
+    admitted: Option<Box<Admitted>>,
     _growth: GrowthPermit,
     /// The memory charged for a request that runs in its own task. See [`in_task`](Self::in_task).
     _memory: Option<Arc<Share>>,
@@ -79,10 +89,9 @@ pub(crate) struct Reply {
 }
 
 impl Reply {
-    pub(crate) fn new(sink: Arc<dyn ReplySink>, call: CallId) -> Self {
+    pub(crate) fn new(sink: Arc<dyn ReplySink>, call: CallId, deadline: Instant) -> Self {
         Self {
-            sink,
-            call,
+            cancellation: Cancellation { sink, call, deadline },
             metrics: None,
             is_read: false,
             admitted: None,
@@ -118,12 +127,13 @@ impl Reply {
     }
 
     pub(super) fn with_admission(self, admitted: Admitted) -> Self {
-        Self { admitted: Some(Arc::new(admitted)), ..self }
+        Self { admitted: Some(Box::new(admitted)), ..self }
     }
 
-    /// Releases the memory and permits of a request that must be admitted again.
-    pub(super) fn without_admission(self) -> Self {
-        Self { admitted: None, _growth: GrowthPermit::NONE, ..self }
+    /// Releases the memory and permits that admission control has granted.
+    pub(super) fn release_admission(&mut self) {
+        self.admitted = None;
+        self._growth = GrowthPermit::NONE;
     }
 
     pub(super) fn with_growth(self, growth: GrowthPermit) -> Self {
@@ -135,8 +145,7 @@ impl Reply {
         self.admitted.as_ref()?.result_bytes
     }
 
-    /// Charges the memory for `request` and its task until the reply is dropped, since the task can outlive the client's
-    /// call.
+    /// Charges the memory for `request` and its task until the reply is dropped.
     pub(super) fn in_task(mut self, request: Share) -> Self {
         self.enter(Stage::Execute);
         let memory = self.client().memory.charge(Use::Running, request.bytes() + TASK_COST_BYTES);
@@ -144,11 +153,55 @@ impl Reply {
     }
 
     pub(super) fn client(&self) -> &Client {
-        self.sink.client()
+        self.cancellation.sink.client()
     }
 
     pub(super) fn is_awaited(&self) -> bool {
-        self.sink.is_awaited(self.call)
+        self.cancellation.sink.is_awaited(self.cancellation.call)
+    }
+
+    pub(super) const fn cancellation(&self) -> &Cancellation {
+        &self.cancellation
+    }
+
+    /// Like [`Cancellation::run`], but counts the request as failed if the call ends first. The caller then drops the
+    /// request without a response.
+    pub(super) async fn wait<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let output = self.cancellation.run(work).await;
+        if output.is_none() {
+            self.record(Some(&timeout_refusal(!self.is_read)));
+        }
+        output
+    }
+
+    /// Like [`wait`](Self::wait), for a write that may be on its way. If the call ends and its sink
+    /// [needs the outcome](ReplySink::needs_outcome), the wait goes on without the write's permits. So `outcome` must
+    /// itself send nothing after the end.
+    pub(super) async fn wait_for_outcome<T>(
+        &mut self,
+        mut outcome: Pin<&mut impl Future<Output = T>>,
+    ) -> Option<T> {
+        if !self.cancellation.sink.needs_outcome() {
+            return self.wait(outcome).await;
+        }
+        if let Some(output) = self.cancellation.run(outcome.as_mut()).await {
+            return Some(output);
+        }
+        self.release_admission();
+        Some(outcome.await)
+    }
+
+    /// Sends `response`, unless the call ends before it is ready.
+    pub(super) async fn send_when_ready(&self, response: impl Future<Output = ServiceResponse>) {
+        if let Some(response) = self.wait(Box::pin(response)).await {
+            self.send(response);
+        }
+    }
+
+    fn record(&self, refusal: Option<&Refusal>) {
+        if let Some((requests, kind, began)) = &self.metrics {
+            requests.record(*kind, *began, refusal);
+        }
     }
 
     /// Whether `bytes` of response data fit in the client's budget. Small responses are covered by the request's own
@@ -181,17 +234,15 @@ impl Reply {
     /// See [`ReplySink::respond`].
     pub(super) fn send(&self, mut response: ServiceResponse) {
         self.fit_to_budget(&mut response);
-        if let Some((requests, kind, began)) = &self.metrics {
-            requests.record(*kind, *began, response.result.as_ref().err());
-        }
+        self.record(response.result.as_ref().err());
         if let Some(trace) = &self.trace {
             trace.end_with_response(&response, || self.is_awaited());
         }
-        self.sink.respond(self.call, response);
+        self.cancellation.sink.respond(self.cancellation.call, response);
     }
 
     /// See [`ReplySink::set_timeout_refusal`].
     pub(super) fn set_timeout_refusal(&self, refusal: Refusal) {
-        self.sink.set_timeout_refusal(self.call, refusal);
+        self.cancellation.sink.set_timeout_refusal(self.cancellation.call, refusal);
     }
 }

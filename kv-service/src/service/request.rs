@@ -2,6 +2,8 @@
 //!
 //! A *wide* transaction is one that is encoded with the higher limits that the etcd API needs.
 
+use std::mem;
+
 use bytes::Bytes;
 use kv_client::command::{
     Command, CommandError, Delete, Keys, Limits, MAX_COPIED_BYTES, MAX_VALUE_BYTES, Operation, Put, Query,
@@ -150,6 +152,12 @@ impl Request {
         self.body.is_write() && self.effect != Effect::None
     }
 
+    /// Takes the memory reservation of a change, so that the protocol can release it when the call ends. The Raft node
+    /// limits the size of its uncommitted entries itself.
+    pub(crate) fn take_memory_of_change(&mut self) -> Share {
+        if self.is_change() { mem::replace(&mut self.context.share, Share::none()) } else { Share::none() }
+    }
+
     /// Estimates how many bytes the request adds to the store. Returns `None` if it cannot grow the store.
     pub(crate) fn growth(&self) -> Option<u64> {
         let base = self.command.len() as u64 + self.costs.operations.max(1) * CHANGE_COST_BYTES;
@@ -164,8 +172,7 @@ impl Request {
 
     /// The refusal that the client receives if the request times out.
     pub(crate) fn timeout_refusal(&self) -> Refusal {
-        let reason = Reason::DeadlinePassed;
-        if self.is_change() { Refusal::Unknown(reason) } else { Refusal::NotApplied(reason) }
+        timeout_refusal(self.is_change())
     }
 
     /// Whether only the leader can serve the request.
@@ -176,6 +183,12 @@ impl Request {
             other => other.is_write(),
         }
     }
+}
+
+/// The refusal for a request that ends without a response.
+pub(super) const fn timeout_refusal(is_change: bool) -> Refusal {
+    let reason = Reason::DeadlinePassed;
+    if is_change { Refusal::Unknown(reason) } else { Refusal::NotApplied(reason) }
 }
 
 /// Returns a slightly earlier deadline, which leaves time for the response to reach the client.

@@ -79,7 +79,7 @@ pub(crate) async fn report_version(
         share: Share::none(),
     };
     let request = Request::new(body, Bytes::new(), context).expect("a membership change has no command");
-    service.call(request, &service.peer_client, None).await.result.map(drop)
+    service.call(request, &service.peer_client, None, None).await.result.map(drop)
 }
 
 /// Caps the version in a change that adds or edits a member. Enforces invariant `raised on request`.

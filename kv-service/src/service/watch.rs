@@ -1,5 +1,6 @@
 //! Serves watches by long polling: each request waits for matching changes, and returns the position to resume from.
 
+use std::pin::pin;
 use std::sync::{Arc, PoisonError};
 
 use bytes::Bytes;
@@ -20,7 +21,7 @@ use crate::tasks::notifier::{Inbox, Notifier, Registration};
 
 /// The result of reading the next changes.
 enum PollOutcome {
-    /// The response was sent, or the client disconnected.
+    /// The response was sent.
     Finished,
     /// The watch must wait, because the response does not fit in the client's memory budget.
     NoMemory,
@@ -63,9 +64,10 @@ impl Service {
             let until = now + max_wait * percent as u32 / 100;
             let mut stopping = service.parts.stopping.clone();
             // On shutdown, refuse the request so that the client resumes the watch on another node.
+            let changes = pin!(service.next_changes(query, login, until, &reply));
             let response = tokio::select! {
                 biased;
-                response = service.next_changes(query, login, until, &reply) => response,
+                response = reply.cancellation().run(changes) => response.flatten(),
                 _ = stopping.wait_for(|stops| *stops) => Some(service.refused(Refusal::NotApplied(Reason::Stopping))),
             };
             if let Some(response) = response {
@@ -94,8 +96,7 @@ impl Service {
             .map_or_else(|| Ok(read(&feed)), |reason| Err(Refusal::NotApplied(reason)))
     }
 
-    /// Waits for the next changes, with `until` as the deadline. Returns the response, or `None` if it was already sent
-    /// or the client disconnected.
+    /// Waits for the next changes, with `until` as the deadline. Returns the response, or `None` if it was already sent.
     async fn next_changes(
         self: &Arc<Self>,
         mut query: WatchQuery,
@@ -187,9 +188,6 @@ impl Service {
         let newest = feed.revision();
         if query.revision == 0 {
             return Ok(PollOutcome::NoChanges(Position { revision: newest + 1, after: Vec::new() }, None));
-        }
-        if !reply.is_awaited() {
-            return Ok(PollOutcome::Finished);
         }
         let Some(Changed { records, count, next }) = feed.changes(query) else {
             return Err(Refusal::Compacted { wanted: query.revision, oldest: feed.oldest_watchable() });

@@ -4,6 +4,7 @@
 //! does not leave the outcome unknown (see [`crate::node::proposals`]). A write that can no longer commit is refused as
 //! not applied. The protocol then retries it as a new request, which passes admission control again.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -85,21 +86,20 @@ impl Service {
         let wall_ms = self.parts.shared.clock.wall_ms(|| self.cluster_version());
         let mut command =
             node::Command { head: store::encode_header(&envelope, full_results, wall_ms), body };
-        let awaited = self.await_results(&reply);
-        let respond = move |response| {
-            reply.send(response);
-            drop((share, awaited));
-        };
+        let held = (share, self.await_results(&reply));
         let service = Arc::clone(self);
+        let respond = |service: Arc<Self>, reply: Reply, held| {
+            move |result| {
+                reply.send(service.write_response(result));
+                drop(held);
+            }
+        };
         let node = &self.parts.node;
         match identity {
-            Identity::None | Identity::Session(_) => {
-                node.submit(command, move |result| respond(service.write_response(result)))
-            }
+            Identity::None | Identity::Session(_) => node.submit(command, respond(service, reply, held)),
             Identity::PeerTag(attempt) => {
                 store::set_tag(&mut command.head, attempt.tag());
-                self.admissions
-                    .submit(node, attempt, command, move |result| respond(service.write_response(result)))
+                self.admissions.submit(node, attempt, command, respond(service, reply, held))
             }
             Identity::LocalTag { term, deadline } => {
                 let tag = self.parts.tags.next();
@@ -107,10 +107,13 @@ impl Service {
                 store::set_tag(&mut command.head, tag.bytes());
                 node.submit_in_term(term, command, move |result| match result {
                     Err(ProposeError::Unknown) => spawn(async move {
-                        let settled = tag.settle(&service.parts.forwarder, window, deadline).await;
-                        respond(service.settled_response(settled, deadline));
+                        let _held = held;
+                        let settled = pin!(tag.settle(&service.parts.forwarder, window, deadline));
+                        if let Some(settled) = reply.wait_for_outcome(settled).await {
+                            reply.send(service.settled_response(settled, deadline));
+                        }
                     }),
-                    result => respond(service.write_response(result)),
+                    result => respond(service, reply, held)(result),
                 })
             }
         }

@@ -12,6 +12,7 @@
 
 mod backup;
 mod clients;
+mod ended_calls;
 mod faults;
 mod ledger;
 mod machine;
@@ -172,6 +173,11 @@ fn whole_nodes_keep_the_guarantees_of_etcd_under_faults() {
             "renewals beside a long command",
             "expired leases",
             "locks",
+            "cancelled calls",
+            "timed-out calls",
+            "locks after a retry",
+            "failed lock calls",
+            "proclamations",
             "installed snapshots",
             "removed members",
             "adopted ids",

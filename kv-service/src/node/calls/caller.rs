@@ -74,11 +74,15 @@ struct Stream {
 }
 
 /// A message that neither the task nor the caller has claimed yet.
-struct Unclaimed(Mutex<Option<Message>>);
+struct Unclaimed<F: ?Sized = dyn Fn() -> bool + Send + Sync> {
+    message: Mutex<Option<Message>>,
+    /// The task asks this last, because it can run before a caller that is about to give up.
+    may_send: F,
+}
 
 impl Unclaimed {
     fn claim(&self) -> Option<Message> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.message.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 }
 
@@ -108,9 +112,21 @@ impl Calls {
         message: Message,
         give_up: impl Future<Output = ()>,
     ) -> Result<CallResponse, CallError> {
+        self.call_if(to, cluster, message, || true, give_up).await
+    }
+
+    /// Like [`call`](Self::call), but sends the request only if `may_send` still returns true when its turn comes.
+    pub(crate) async fn call_if(
+        &self,
+        to: NodeId,
+        cluster: Option<ClusterId>,
+        message: Message,
+        may_send: impl Fn() -> bool + Send + Sync + 'static,
+        give_up: impl Future<Output = ()>,
+    ) -> Result<CallResponse, CallError> {
         let (done, response) = oneshot::channel();
         let has_payload = !message.tail.is_empty();
-        let unclaimed = Arc::new(Unclaimed(Mutex::new(Some(message))));
+        let unclaimed: Arc<Unclaimed> = Arc::new(Unclaimed { message: Mutex::new(Some(message)), may_send });
         let request = Request { cluster, message: Arc::downgrade(&unclaimed), done };
         self.enqueue(to, request, has_payload);
         let response = tokio::select! {
@@ -284,7 +300,8 @@ impl Link {
     }
 
     fn send(&mut self, Request { cluster, message, done }: Request) -> io::Result<()> {
-        let Some(message) = message.upgrade().and_then(|unclaimed| unclaimed.claim()) else { return Ok(()) };
+        let unclaimed = message.upgrade().filter(|unclaimed| (unclaimed.may_send)());
+        let Some(message) = unclaimed.and_then(|unclaimed| unclaimed.claim()) else { return Ok(()) };
         self.last_id += 1;
         self.in_flight.insert(self.last_id, (done, message.tail.len()));
         self.unanswered_bytes += message.tail.len();

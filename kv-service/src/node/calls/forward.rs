@@ -64,6 +64,9 @@ impl Forwarder {
 
     /// Waits until this node knows a leader. Returns `None` at the deadline, or if the node stops.
     pub(crate) async fn wait_for_leader(&self, deadline: Instant) -> Option<Observation> {
+        if let Some(observation) = Some(self.observed.borrow()).filter(|current| current.leader.is_some()) {
+            return Some(observation.clone());
+        }
         let mut observed = self.observed.clone();
         let leader_known = observed.wait_for(|observation| observation.leader.is_some());
         Some(timeout_at(deadline, leader_known).await.ok()?.ok()?.clone())
@@ -71,16 +74,17 @@ impl Forwarder {
 
     /// Sends a request to the leader, and waits for the response until `deadline`.
     pub(crate) async fn forward(&self, request: Message, repeat: Repeat, deadline: Instant) -> Forwarded {
-        self.forward_while(request, repeat, deadline, |_| true).await
+        self.forward_while(|| request.clone(), repeat, deadline, |_| true).await
     }
 
-    /// Like [`forward`](Self::forward), but checks `may_send` before each attempt.
+    /// Like [`forward`](Self::forward), but builds the request for each attempt, and sends it only while
+    /// `may_send` returns true.
     pub(crate) async fn forward_while(
         &self,
-        request: Message,
+        request: impl Fn() -> Message,
         repeat: Repeat,
         deadline: Instant,
-        may_send: impl Fn(&Observation) -> bool,
+        may_send: impl Fn(&Observation) -> bool + Clone + Send + Sync + 'static,
     ) -> Forwarded {
         let (mut observed, mut backoff) = (self.observed.clone(), INITIAL_BACKOFF);
         // Exit if the node has stopped. Its last observation may still name a leader, and this loop would then spin.
@@ -89,9 +93,8 @@ impl Forwarder {
             let Some(leader) = observation.leader.filter(|leader| *leader != self.id) else {
                 return Forwarded::BecameLeader;
             };
-            let is_replaced = |current: &Observation| {
-                (current.term, current.leader) != (observation.term, observation.leader)
-            };
+            let Observation { term, cluster_id, .. } = observation;
+            let is_replaced = |current: &Observation| (current.term, current.leader) != (term, Some(leader));
             let give_up = async {
                 let replaced = async {
                     loop {
@@ -111,7 +114,14 @@ impl Forwarder {
                 _ = timeout_at(deadline, replaced).await;
             };
             let began = Instant::now();
-            match self.calls.call(leader, observation.cluster_id, request.clone(), give_up).await {
+            let request = request();
+            let payload_bytes = request.tail.len();
+            let may_send = may_send.clone();
+            match self
+                .calls
+                .call_if(leader, cluster_id, request, move || may_send(&observation), give_up)
+                .await
+            {
                 Ok(CallResponse { verdict: Verdict::Done { committed }, message }) => {
                     if let Some(entry) = committed {
                         self.report_commit(leader, entry);
@@ -124,7 +134,7 @@ impl Forwarder {
                 {
                     return Forwarded::Unknown;
                 }
-                Ok(_) => backoff = backoff.max(backoff_after_refusal(&request, began.elapsed())),
+                Ok(_) => backoff = backoff.max(backoff_after_refusal(payload_bytes, began.elapsed())),
                 Err(CallError::NotSent | CallError::Lost) => {}
             }
             let changed = async { drop(observed.wait_for(is_replaced).await) };
@@ -145,6 +155,6 @@ impl Forwarder {
 
 /// Returns the minimum backoff after a refused attempt. A large request waits three times as long as the attempt took,
 /// so that its retries occupy the link to a busy leader at most a quarter of the time.
-pub(super) fn backoff_after_refusal(request: &Message, attempt_time: Duration) -> Duration {
-    if request.tail.len() > BACKLOG_THRESHOLD_BYTES { 3 * attempt_time } else { Duration::ZERO }
+pub(super) fn backoff_after_refusal(payload_bytes: usize, attempt_time: Duration) -> Duration {
+    if payload_bytes > BACKLOG_THRESHOLD_BYTES { 3 * attempt_time } else { Duration::ZERO }
 }

@@ -71,6 +71,11 @@ impl Responder {
     pub(crate) fn is_closed(&self) -> bool {
         self.responses.is_closed()
     }
+
+    /// Waits until the request's stream has closed.
+    pub(crate) async fn closed(&self) {
+        self.responses.closed().await;
+    }
 }
 
 /// Serves the streams that the transport accepts, until it is closed or dropped.

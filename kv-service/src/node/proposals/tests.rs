@@ -66,7 +66,10 @@ fn a_snapshot_hides_only_the_attempts_that_were_sent_before_it_was_loaded() {
 async fn in_doubt_command_is_resent_with_exponential_backoff() {
     let began = Instant::now();
     let resent = RefCell::new(Vec::new());
-    let send = || async { resent.borrow_mut().push(began.elapsed().as_millis()) };
+    let send = || async {
+        resent.borrow_mut().push(began.elapsed().as_millis());
+        Forwarded::Unknown
+    };
     timeout(Duration::from_secs(2), resend(send)).await.unwrap_err();
     assert_eq!(resent.take(), [20, 40, 80, 160, 320, 640, 1280]);
 }

@@ -166,7 +166,7 @@ async fn catch_up_for(api: Arc<Api>, sender: ResponseSender, batch: Batch) -> Ba
         let mut call = Call::with_default_timeout(&api);
         while call.catch_up().await.is_err()
             && Instant::now() < call.deadline
-            && !api.service.health().current().is_leader_missing
+            && !api.service.health().current().lacks_quorum
         {
             sleep(FAILED_STEP_BACKOFF).await;
         }

@@ -6,9 +6,12 @@
 //! Invariant (bounded-outbox): the connection accepts no requests while more than [`MAX_UNREAD_BYTES`] are unsent.
 //! Responses to requests already in flight are bounded by the memory budget.
 
+use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Poll;
 
 use bytes::{Buf, Bytes};
+use futures_util::future::BoxFuture;
 use kv_client::command::{CommandError, Field};
 use kv_client::frame_limits;
 use kv_client::protocol::{Answer, BadRequest, Refusal, Reply};
@@ -125,6 +128,16 @@ impl ReplySink for Outbox {
         self.state().waiting.get_mut(call).is_some()
     }
 
+    fn ended(&self, call: CallId) -> BoxFuture<'_, ()> {
+        Box::pin(poll_fn(move |context| match self.state().waiting.get_mut(call) {
+            Some(request) => {
+                request.waker = Some(context.waker().clone());
+                Poll::Pending
+            }
+            None => Poll::Ready(()),
+        }))
+    }
+
     fn respond(&self, call: CallId, response: ServiceResponse) {
         let mut state = self.state();
         if let Some(request) = state.waiting.remove(call) {
@@ -206,7 +219,7 @@ mod tests {
 
     fn request(id: u64, millis: u64) -> Waiter {
         let deadline = Instant::now() + Duration::from_millis(millis);
-        Waiter { id, deadline, timeout_refusal: Refusal::Unknown(Reason::DeadlinePassed) }
+        Waiter::new(id, deadline, Refusal::Unknown(Reason::DeadlinePassed), Share::none())
     }
 
     fn drain_bytes(outbox: &Outbox) -> usize {

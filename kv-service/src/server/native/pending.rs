@@ -4,18 +4,35 @@
 //! can fire early, because answering a request does not reset the timer. So answering a request needs only
 //! one lookup, and the list of requests is searched only when the timer expires.
 
+use std::task::Waker;
+
 use foldhash::HashMap;
 use kv_client::protocol::Refusal;
 use tokio::time::Instant;
 
-use crate::service::CallId;
+use crate::service::{CallId, Share};
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) struct Waiter {
     /// The id that the client has chosen.
     pub(crate) id: u64,
     pub(crate) deadline: Instant,
     pub(crate) timeout_refusal: Refusal,
+    /// The task to wake if the request ends without a response.
+    pub(crate) waker: Option<Waker>,
+    _memory: Share,
+}
+
+impl Waiter {
+    /// Holds `memory` until the request ends.
+    pub(crate) const fn new(id: u64, deadline: Instant, timeout_refusal: Refusal, memory: Share) -> Self {
+        Self { id, deadline, timeout_refusal, waker: None, _memory: memory }
+    }
+
+    fn cancel(self) -> Self {
+        self.waker.iter().for_each(Waker::wake_by_ref);
+        self
+    }
 }
 
 /// The waiting requests of one connection.
@@ -59,14 +76,14 @@ impl Waiting {
             return Vec::new();
         }
         let expired = self.requests.extract_if(|_, request| request.deadline <= now);
-        let expired = expired.map(|(_, request)| request).collect();
+        let expired = expired.map(|(_, request)| request.cancel()).collect();
         self.wake_at = self.requests.values().map(|request| request.deadline).min();
         expired
     }
 
     /// Removes all requests, because the connection has ended.
     pub(crate) fn clear(&mut self) {
-        self.requests.clear();
+        self.requests.drain().for_each(|(_, request)| drop(request.cancel()));
         self.wake_at = None;
     }
 }
@@ -78,7 +95,7 @@ mod tests {
     use super::*;
 
     fn request(id: u64, deadline: Instant) -> Waiter {
-        Waiter { id, deadline, timeout_refusal: Refusal::Busy }
+        Waiter::new(id, deadline, Refusal::Busy, Share::none())
     }
 
     fn ids(requests: Vec<Waiter>) -> Vec<u64> {
@@ -109,10 +126,10 @@ mod tests {
         let now = Instant::now();
         let mut waiting = Waiting::default();
         let (first, second) = (waiting.add(request(7, now)), waiting.add(request(7, now)));
-        assert_eq!(waiting.remove(first), Some(request(7, now)));
-        assert_eq!(waiting.remove(first), None);
+        assert_eq!(waiting.remove(first).map(|request| request.id), Some(7));
+        assert!(waiting.remove(first).is_none());
         assert_eq!(ids(waiting.expire(now)), [7]);
-        assert_eq!(waiting.remove(second), None);
+        assert!(waiting.remove(second).is_none());
     }
 
     #[test]

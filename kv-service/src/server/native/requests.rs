@@ -64,8 +64,9 @@ pub(super) async fn submit(
         Ok(mut request) => {
             request.allow_large_copies();
             service.count_keys(outbox.client(), &request);
-            let call = outbox.add(Waiter { id, deadline, timeout_refusal: request.timeout_refusal() });
-            let reply = Reply::new(Arc::clone(outbox) as _, call)
+            let memory = request.take_memory_of_change();
+            let call = outbox.add(Waiter::new(id, deadline, request.timeout_refusal(), memory));
+            let reply = Reply::new(Arc::clone(outbox) as _, call, deadline)
                 .with_trace(Trace::for_request(outbox.client(), &request));
             service.perform(request, reply).await;
         }

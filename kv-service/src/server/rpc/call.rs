@@ -16,7 +16,9 @@ use super::status::{Code, Status};
 use super::{Api, errors};
 use crate::limits::{INITIAL_MEMORY_BACKOFF, MAX_INLINE_RESPONSE_BYTES, MAX_RETRY_BACKOFF};
 use crate::server::placement::leave_consensus_thread;
-use crate::service::{Caller, Condition, Request, RequestContext, ServiceResponse, Share, Trace, Use};
+use crate::service::{
+    Caller, Condition, Request, RequestContext, ServiceResponse, Share, Trace, Use, Withdrawal,
+};
 use crate::store::{AlarmKind, ExtraCommand};
 
 /// An etcd API call, with its timeout and the memory reserved for its request.
@@ -32,6 +34,8 @@ pub(crate) struct Call {
     pub(crate) needs_leader: bool,
     /// Whether reads report an election at once, instead of waiting for the next leader.
     pub(crate) is_probe: bool,
+    /// Set for a call that runs in its own task, on behalf of a client's call that can end earlier.
+    pub(crate) withdrawal: Option<Withdrawal>,
 }
 
 /// A service response, with the etcd response header to send to the client.
@@ -59,6 +63,7 @@ impl Call {
             share: Share::none(),
             needs_leader: false,
             is_probe: false,
+            withdrawal: None,
         }
     }
 
@@ -86,12 +91,13 @@ impl Call {
             Request::with_limits(&Limits::WIDE, &wide, body.clone(), command.clone(), context)
                 .map_err(|error| errors::command(&error))
         };
+        let submit = |request, trace| api.service.call(request, &api.client, trace, self.withdrawal.clone());
         let (bytes, began) = (self.share.bytes(), Instant::now());
         let (is_write, answered) =
             build_request(mem::replace(&mut self.share, Share::none()), began).map(|request| {
                 api.service.count_keys(&api.client, &request);
                 let trace = Trace::for_first_attempt(&api.client, &request);
-                (request.is_change(), api.service.call(request, &api.client, trace))
+                (request.is_change(), submit(request, trace))
             })?;
         let mut answered = answered.await;
         // Watches are retried by their callers, so that a long poll does not hold a retry permit.
@@ -99,8 +105,7 @@ impl Call {
             let _request_memory = api.client.memory.charge(Use::Running, bytes);
             let retries = Box::pin(async {
                 let trace = Trace::for_retries(&api.client, &build_request(Share::none(), began)?);
-                let send =
-                    || Ok(api.service.call(build_request(Share::none(), Instant::now())?, &api.client, None));
+                let send = || Ok(submit(build_request(Share::none(), Instant::now())?, None));
                 let last = self.retry(answered, is_write, send).await;
                 match (trace, &last) {
                     (Some(trace), Ok(last)) => trace.end_with_response(last, || true),
@@ -118,7 +123,7 @@ impl Call {
     }
 
     /// Retries a request with backoff until the response is final or the deadline passes. A read also ends once the
-    /// leader counts as missing, because the client can safely repeat it on another node.
+    /// node lacks a quorum, because the client can safely repeat it on another node.
     async fn retry<F: Future<Output = ServiceResponse>>(
         &self,
         mut answered: ServiceResponse,

@@ -109,7 +109,7 @@ impl Exchange {
         if let Some(began) = upload_began {
             deadline += began.elapsed();
         }
-        Ok((Call { api, deadline, expires, share, needs_leader, is_probe: false }, request))
+        Ok((Call { api, deadline, expires, share, needs_leader, is_probe: false, withdrawal: None }, request))
     }
 
     /// Serves a streaming call. The handler runs in its own task even while the client is not reading, so it must await

@@ -3,7 +3,6 @@
 
 use std::sync::PoisonError;
 
-use bytes::Bytes;
 use kv_client::command::UserId;
 use kv_client::protocol::{BadRequest, Reason, Refusal, decode_head};
 use raft_core::configuration::{ChangeError, Configuration, MemberChange};
@@ -36,8 +35,9 @@ impl Service {
         let is_repeatable = matches!(edit, Edit::Claim(_) | Edit::Publish { .. } | Edit::Relocate(_));
         let repeat = if is_repeatable { Repeat::Allowed } else { Repeat::Never };
         loop {
-            let request = PeerRequest::Edit { deadline_ms: millis_until(deadline), user, edit: edit.clone() };
-            let response = match self.send_to_leader(request.encode(Bytes::new()), repeat, deadline).await {
+            let request =
+                || PeerRequest::Edit { deadline_ms: millis_until(deadline), user, edit: edit.clone() };
+            let response = match self.send_to_leader(request, repeat, deadline).await {
                 Route::Answered(response) => response,
                 Route::OldLeader => return Ok(Err(Denial::OldCluster)),
                 Route::Local => match self.handle_edit(&edit, user, deadline).await {

@@ -3,6 +3,7 @@
 
 mod backup;
 mod failover;
+mod impatient;
 mod keys;
 mod leases;
 mod native;
@@ -34,6 +35,8 @@ pub(super) enum Role {
     Patient,
     /// Reads, and accepts no error.
     PatientReader,
+    /// Writes to a cluster that is out of space, and expects prompt errors.
+    Refused,
     /// Writes large values, and deletes them in one revision.
     Bulk,
     /// Sends a slow command and, without waiting for it, reads keys and renews and revokes a lease.
@@ -47,6 +50,10 @@ pub(super) enum Role {
     Abandon,
     /// Acquires a lock through the Lock and Campaign RPCs.
     Lock,
+    /// Cancels writes, or lets them time out.
+    ImpatientWriter,
+    /// Cancels Lock and Campaign calls or lets them time out, and repeats some on other members.
+    ImpatientCandidate,
     /// Writes, reads and watches with the native client.
     Native,
     /// Removes a member.
@@ -88,6 +95,7 @@ pub(super) async fn run(
         Role::Replace => return client.replace_member().await,
         Role::EnableAuth => return client.enable_authentication().await,
         Role::AuditBackup => return client.audit_backup().await,
+        Role::Refused => return client.write_without_space().await,
         Role::Audit => return client.audit().await,
         _ => {}
     }
@@ -96,6 +104,8 @@ pub(super) async fn run(
             Role::Keys => client.random_transaction().await,
             Role::Patient => client.write_patiently().await,
             Role::PatientReader => client.read_patiently().await,
+            Role::ImpatientWriter => client.write_impatiently().await,
+            Role::ImpatientCandidate => client.lock_impatiently().await,
             Role::Bursts => client.write_burst().await,
             Role::Bulk => client.write_bulk().await,
             Role::LongCommand => client.overtake_long_command().await,

@@ -21,6 +21,8 @@ pub(super) enum Fault {
     LoseAllPower,
     /// A clean shutdown followed by a restart.
     Restart,
+    /// A node is killed, usually the leader, and the disks of the others hang.
+    SlowElection,
     Pause,
     /// The node is partitioned from its peers. Clients can still reach all nodes.
     Isolate,
@@ -64,10 +66,11 @@ impl World {
         let is_leader = |node: &usize| {
             self.nodes[*node].handle().is_some_and(|node| node.observe().borrow().role == RoleName::Leader)
         };
-        let needs_leader = matches!(fault, Fault::Transfer | Fault::FinishTrial);
+        let needs_leader = matches!(fault, Fault::Transfer | Fault::FinishTrial | Fault::SlowElection);
         let leader = (0..count).find(is_leader).filter(|_| needs_leader || self.dice.chance(400));
         let node = leader.unwrap_or_else(|| self.dice.place(count));
-        let nodes: Vec<_> = if fault == Fault::LoseAllPower { (0..count).collect() } else { vec![node] };
+        let affects_all = matches!(fault, Fault::LoseAllPower | Fault::SlowElection);
+        let nodes: Vec<_> = if affects_all { (0..count).collect() } else { vec![node] };
         let conflicts = |active: &ActiveFault| active.nodes.iter().any(|node| nodes.contains(node));
         if self.active_faults.len() >= MAX_ACTIVE || self.active_faults.iter().any(conflicts) {
             return;
@@ -98,6 +101,10 @@ impl World {
                 nodes.iter().for_each(|&node| self.nodes[node].lose_power(&mut self.dice))
             }
             Fault::Restart => self.nodes[node].stop(),
+            Fault::SlowElection => {
+                self.nodes.iter_mut().for_each(|node| node.disk_hangs = true);
+                self.nodes[node].kill();
+            }
             Fault::Pause => self.nodes[node].is_paused = true,
             Fault::Reset => self.network.reset(node),
             Fault::HangDisk => self.nodes[node].disk_hangs = true,
@@ -127,7 +134,9 @@ impl World {
             let node = &mut self.nodes[number];
             (node.is_paused, node.disk_hangs, node.stalls_jobs) = (false, false, false);
             node.fs.set_capacity(None);
-            if matches!(fault, Fault::Kill | Fault::LosePower | Fault::LoseAllPower | Fault::Restart) {
+            if matches!(fault, Fault::Kill | Fault::LosePower | Fault::LoseAllPower | Fault::Restart)
+                || fault == Fault::SlowElection && !node.is_running()
+            {
                 node.start(&self.network, self.dice.next_u64(), self.now);
             }
         }

@@ -3,6 +3,7 @@
 //! As soon as any node applies an entry, the ledger applies it to its own store. It keeps the key space at every
 //! revision, so clients can check each response as it arrives.
 
+mod calls;
 mod leases;
 mod transactions;
 
@@ -18,6 +19,8 @@ use raft_core::block::{Block, EntryKind};
 use raft_core::state_machine::StateMachine;
 use raft_core::testing::hash::TraceHash;
 use raft_core::types::{LogIndex, Term};
+
+pub(super) use calls::CallNumber;
 
 use super::replacement::Replacement;
 use crate::store::{Entry, Store, VERSION_6, tag_of};
@@ -84,6 +87,7 @@ pub(super) struct Ledger {
     claimed: BTreeSet<i64>,
     /// The values that were written or refused. Clients write each value only once.
     used_values: BTreeSet<Bytes>,
+    calls: Vec<calls::Call>,
     leases: leases::Leases,
     trace: TraceHash,
     counts: BTreeMap<&'static str, u64>,
@@ -108,6 +112,7 @@ impl Ledger {
             revisions: vec![Default::default(); 2],
             claimed,
             used_values,
+            calls: Vec::new(),
             leases,
             trace,
             counts,
@@ -222,9 +227,11 @@ impl Ledger {
                 xxhash_rust::xxh3::xxh3_64(key),
                 xxhash_rust::xxh3::xxh3_64(value),
             ]);
+            // A lock call writes its key again to regain the ownership.
+            let may_repeat = value.is_empty() || key.starts_with(b"lock/");
             require!(
                 self,
-                value.is_empty() || self.used_values.insert(value.clone()),
+                self.used_values.insert(value.clone()) || may_repeat,
                 "AtMostOnce",
                 "{key:?} was set to {value:?}, which was already written or refused"
             );

@@ -66,6 +66,8 @@ struct State {
     connections: BTreeMap<u64, [Pipe; 2]>,
     last_id: u64,
     trace: TraceHash,
+    /// The sender and the bytes of each write between nodes. `None` until the first call that takes them.
+    peer_traffic: Option<Vec<(usize, Bytes)>>,
 }
 
 /// One direction of a connection.
@@ -157,6 +159,7 @@ impl Network {
             connections,
             last_id: 0,
             trace,
+            peer_traffic: None,
         })))
     }
 
@@ -168,6 +171,11 @@ impl Network {
     /// nondeterministic figures from the real process, such as memory usage.
     pub(super) fn trace(&self) -> u64 {
         self.state().trace.value()
+    }
+
+    /// The writes between nodes since the last call.
+    pub(super) fn take_peer_traffic(&self) -> Vec<(usize, Bytes)> {
+        self.state().peer_traffic.replace(Vec::new()).unwrap_or_default()
     }
 
     pub(super) fn connector(&self, host: usize) -> Arc<dyn Connector> {
@@ -325,6 +333,10 @@ impl Socket {
             if let Some(shape) = state.shapes.get(&pipes[self.side].link()) {
                 due += shape.round_trip / 2;
                 state.shaped_bytes += bytes.len();
+            }
+            let (from, to) = pipes[self.side].link();
+            if let Some(traffic) = state.peer_traffic.as_mut().filter(|_| from < NODES && to < NODES) {
+                traffic.push((from, Bytes::copy_from_slice(bytes)));
             }
             pipes[self.side].unread += bytes.len();
             pipes[self.side].in_flight.push_back((due, Bytes::copy_from_slice(bytes)));

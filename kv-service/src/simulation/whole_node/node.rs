@@ -6,7 +6,7 @@ use std::io::{self, Read};
 use std::mem;
 use std::path::Path;
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -33,6 +33,7 @@ use crate::config::{BackupConfig, Config, ExtraSettings, NodeConfig};
 use crate::daemon::{Daemon, Ports, RunError, StartError};
 use crate::node::Host;
 use crate::node::data_dir::{DataDirectory, FolderError, LOG};
+use crate::service::Service;
 use crate::store::Store;
 use crate::store::wall_clock::SystemClock;
 
@@ -70,6 +71,7 @@ struct Process {
     machine: Machine,
     stores: Stores,
     handle: Rc<OnceCell<NodeHandle<Store>>>,
+    service: Rc<OnceCell<Weak<Service>>>,
     stop: Rc<Notify>,
     main: JoinHandle<Result<(), RunError>>,
 }
@@ -83,6 +85,8 @@ struct Disk {
     open: Option<(SegmentedLog<SimFs>, SnapshotFiles<SimFs>)>,
     /// The latest entry that the node wrote at each index. Kept until the ledger has applied that index.
     entries: BTreeMap<LogIndex, Block>,
+    /// The blocks written since they were last taken. `None` until the first call that takes them.
+    logged: Option<Vec<Block>>,
     has_work: bool,
     /// The number of snapshots that the node has begun to load since the last step.
     snapshot_loads: u64,
@@ -212,6 +216,19 @@ impl Node {
         self.process.as_ref()?.handle.get()
     }
 
+    /// The blocks that the node has written to its log since the last call.
+    pub(super) fn take_logged(&self) -> Vec<Block> {
+        let logged =
+            self.process.as_ref().and_then(|process| process.stores.disk().logged.replace(Vec::new()));
+        logged.unwrap_or_default()
+    }
+
+    /// Whether any request holds a permit or memory.
+    pub(super) fn holds_resources(&self) -> bool {
+        let service = self.process.as_ref().and_then(|process| process.service.get()?.upgrade());
+        service.is_some_and(|service| service.holds_resources())
+    }
+
     /// Starts a new process, killing the previous one if it is still running.
     pub(super) fn start(&mut self, network: &Network, seed: u64, now: Duration) {
         self.kill();
@@ -239,12 +256,15 @@ impl Node {
         };
         let (handle, stop) = (Rc::<OnceCell<_>>::default(), Rc::<Notify>::default());
         let (started, stops) = (Rc::clone(&handle), Rc::clone(&stop));
+        let service = Rc::<OnceCell<_>>::default();
+        let started_service = Rc::clone(&service);
         let main = machine.spawn(async move {
             let daemon = Daemon::start(&host, config, ports, None, Default::default()).await?;
             started.get_or_init(|| daemon.node.clone());
+            started_service.get_or_init(|| Arc::downgrade(&daemon.service));
             daemon.serve(stops.notified()).await
         });
-        self.process = Some(Process { machine, stores, handle, stop, main });
+        self.process = Some(Process { machine, stores, handle, service, stop, main });
     }
 
     /// Requests a clean shutdown, like SIGTERM.
@@ -407,6 +427,9 @@ impl BackupHost for SimHost {
 impl LogStore for Stores {
     fn submit(&mut self, write: Write) {
         write.append.iter().for_each(|block| self.disk().record(block));
+        if let Some(logged) = &mut self.disk().logged {
+            logged.extend(write.append.iter().cloned());
+        }
         self.with(|log, _| log.submit(write));
     }
 

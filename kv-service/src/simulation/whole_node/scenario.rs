@@ -182,6 +182,18 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         &[Kill, Pause, Isolate, Reset, Snapshot, FinishTrial],
         &[Patient, Patient, Patient],
     ),
+    three_node("reads during slow elections", &[SlowElection], &[PatientReader, PatientReader]),
+    three_node("refused writes on broken connections", &[Reset], &[Refused, Refused, Refused]),
+    three_node(
+        "ended calls under faults",
+        &[Isolate, Isolate, Isolate, CutOneWay, Reset, Pause, HangDisk, Restart, Kill, Transfer],
+        &[ImpatientWriter, ImpatientCandidate, ImpatientCandidate, ImpatientCandidate],
+    ),
+    three_node(
+        "ended calls under changing leaders",
+        &[Transfer],
+        &[ImpatientWriter, ImpatientCandidate, ImpatientCandidate, ImpatientCandidate],
+    ),
 ];
 
 const fn on_slow_links(name: &'static str, load: Load) -> Scenario {

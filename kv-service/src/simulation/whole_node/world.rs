@@ -9,6 +9,7 @@ use raft_core::testing::dice::Dice;
 use tokio::task::JoinHandle;
 
 use super::clients::{self, Role};
+use super::ended_calls::EndedCalls;
 use super::faults::{ActiveFault, Fault};
 use super::ledger::{Ledger, Phase, Summary, Violation, require};
 use super::machine::{Machine, TICK};
@@ -37,6 +38,8 @@ pub(super) struct World {
     pub(super) ledger: Rc<RefCell<Ledger>>,
     /// The machine that all clients run on.
     pub(super) clients: Machine,
+    /// Present while the clients record all their calls in the ledger.
+    pub(super) ended_calls: Option<EndedCalls>,
     recovered_at: Duration,
 }
 
@@ -79,7 +82,7 @@ impl World {
             node.extra.backup_to = scenario.backup.map(|_| "/simulated/target".into());
             node.extra.backup_retention = Some(backup::RETENTION);
             node.extra.upgrade_trial = scenario.faults.contains(&Fault::FinishTrial);
-            if scenario.clients.contains(&Role::Patient) {
+            if scenario.clients.contains(&Role::Patient) || scenario.faults.contains(&Fault::SlowElection) {
                 node.config.request_timeout = clients::PATIENT_TIMEOUT;
             }
             if let Some(load) = scenario.slow_links {
@@ -100,6 +103,7 @@ impl World {
             active_faults: Vec::new(),
             ledger,
             clients,
+            ended_calls: scenario.clients.contains(&Role::ImpatientWriter).then(EndedCalls::default),
             recovered_at: now,
         }
     }
@@ -133,6 +137,10 @@ impl World {
         self.ledger.borrow_mut().phase = Phase::Healed;
         let writers = || clients.iter().filter(|(role, _)| *role != Role::Watch);
         self.run_until("the clients finish", |_| writers().all(|(_, task)| task.is_finished()))?;
+        if self.ended_calls.is_some() {
+            self.run_until("all permits return", Self::holds_no_resources)?;
+            self.ended_calls = None;
+        }
         let audit = self.start_client(NODES, Role::Audit);
         self.run_until("all members answer", |_| audit.is_finished())?;
         let revision = self.ledger.borrow().revision();
@@ -200,6 +208,7 @@ impl World {
         ledger.tick(now, self.leader_term(), now >= self.recovered_at);
         self.nodes.iter_mut().for_each(|node| node.step(now, &mut self.dice, &mut ledger));
         drop(ledger);
+        self.check_ended_calls();
         self.clients.run(now);
         self.ledger.borrow().result()
     }

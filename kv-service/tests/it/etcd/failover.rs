@@ -98,6 +98,24 @@ async fn a_lost_write_is_proposed_again_only_while_its_client_waits() {
 }
 
 #[tokio::test]
+async fn cancelled_writes_leave_their_connection_its_memory() {
+    let (mut cluster, [leader, follower, other]) = start::<3>().await;
+    cluster.nodes[follower].restart_with(&["--memory-limit=128MiB"]);
+    cluster.nodes[follower].wait_for_status().await;
+    let grpc = Grpc::connect(&cluster.nodes[follower].client).await;
+    put(&grpc, "connected", "").await;
+    [leader, other].iter().for_each(|&node| cluster.nodes[node].kill());
+    wait_until_leaderless(&cluster, follower).await;
+    let read = || range(&grpc, RangeRequest { serializable: true, ..range_request("connected", "") });
+    // Together the writes exceed the node's whole limit, and their deadline outlasts the test.
+    for _ in 0..140 {
+        let write = grpc.call::<_, PutResponse>("etcdserverpb.KV/Put", put_request("k", vec![7; 1 << 20]));
+        assert!(timeout(Duration::from_millis(10), write).await.is_err(), "the write waits for a leader");
+    }
+    assert_eq!(timeout(Duration::from_secs(30), read()).await.unwrap().unwrap().count, 1);
+}
+
+#[tokio::test]
 async fn reads_wait_for_the_first_election_after_a_restart_but_probes_do_not() {
     let (mut cluster, _) = start::<2>().await;
     cluster.client().put("key", "value").await.unwrap();

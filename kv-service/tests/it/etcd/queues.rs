@@ -215,3 +215,32 @@ async fn waiting_calls_keep_their_places_while_the_cluster_has_no_leader() {
     unlock(&grpc, held).await;
     assert_eq!(campaigning.await.unwrap().unwrap().leader.unwrap().rev, before[2].1);
 }
+
+#[tokio::test]
+async fn a_stopping_member_removes_its_waiters_but_not_the_holder() {
+    let (mut cluster, _) = start().await;
+    for stops_leader in [false, true] {
+        let stopping = if stops_leader { cluster.leader().await } else { cluster.follower().await };
+        let grpc = Grpc::connect(&cluster.nodes[stopping].client).await;
+        let other = Grpc::connect(&cluster.nodes[(stopping + 1) % 3].client).await;
+        let (holder, locker, campaigner) = (lease(&grpc).await, lease(&grpc).await, lease(&grpc).await);
+        let held = lock(grpc.clone(), holder).await;
+        let request = LockRequest { name: "lock".into(), lease: locker };
+        let locking = grpc.call::<_, LockResponse>("v3lockpb.Lock/Lock", request);
+        let request = CampaignRequest { name: "lock".into(), lease: campaigner, value: "v".into() };
+        let campaigning = grpc.call::<_, CampaignResponse>("v3electionpb.Election/Campaign", request);
+        let stop = async {
+            wait_for_candidate(&other, locker).await;
+            wait_for_candidate(&other, campaigner).await;
+            assert!(cluster.nodes[stopping].terminate().await.success());
+        };
+        let (locked, campaigned, ()) = tokio::join!(locking, campaigning, stop);
+        assert!(locked.is_err() && campaigned.is_err());
+
+        let leases: Vec<_> = candidates(&other).await.into_iter().map(|(lease, _)| lease).collect();
+        assert_eq!(leases, [holder]);
+        unlock(&other, held).await;
+        cluster.nodes[stopping].start();
+        cluster.nodes[stopping].wait_for_status().await;
+    }
+}

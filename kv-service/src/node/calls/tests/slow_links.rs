@@ -175,6 +175,6 @@ async fn an_idle_stream_that_dies_is_replaced_before_the_next_call() {
 
 #[test]
 fn only_large_requests_back_off_in_proportion_to_the_attempt_time() {
-    assert_eq!(forward::backoff_after_refusal(&payload(LARGE_BYTES), SECOND), 3 * SECOND);
-    assert_eq!(forward::backoff_after_refusal(&payload(100), SECOND), Duration::ZERO);
+    assert_eq!(forward::backoff_after_refusal(LARGE_BYTES, SECOND), 3 * SECOND);
+    assert_eq!(forward::backoff_after_refusal(100, SECOND), Duration::ZERO);
 }

@@ -7,6 +7,9 @@
 //! Invariant (one holder): each call writes the key, and *owns* it until another call writes it. A call can win, or
 //! delete the key, only while it owns the key. In addition, a call never deletes a key with which an earlier owner may
 //! already have won. So no call releases a lock that another call has acquired.
+//!
+//! Invariant (late write): each write requires the key to be as the call last saw it. A write that is still on its way
+//! when its call ends therefore cannot replace the value or the ownership of a later retry.
 
 use std::sync::Arc;
 
@@ -18,6 +21,7 @@ use kv_client::command::{
 use kv_client::etcd::etcdserverpb::ResponseHeader;
 use kv_client::etcd::v3electionpb::LeaderKey;
 use kv_client::protocol::WatchQuery;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::{is_retryable, next_changes, oldest_candidate_query, prefix};
@@ -25,7 +29,7 @@ use crate::limits::{CANDIDATE_COST_BYTES, DEFAULT_CANDIDATE_TTL_MS, FAILED_STEP_
 use crate::server::rpc::call::{Call, Needs, unexpected, with_deadline};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
-use crate::service::{Share, Use};
+use crate::service::{Share, Use, Withdrawal};
 
 #[derive(Clone)]
 struct Candidate {
@@ -34,6 +38,10 @@ struct Candidate {
     key: Bytes,
     value: Bytes,
     lease: u64,
+    /// Tells a write that the client's call has ended.
+    withdrawal: Withdrawal,
+    /// Makes a stopping node wait for the removal of the key.
+    _registration: watch::Receiver<()>,
 }
 
 /// A candidate key that this call has written. Dropping the claim deletes the key, if that is safe.
@@ -43,6 +51,14 @@ struct Claim {
     /// The revision at which this call wrote the key.
     write_revision: u64,
     may_delete: bool,
+}
+
+/// The result of an attempt to write the key.
+enum Written {
+    /// The header is present if the key is the oldest.
+    Claimed(Box<Claim>, Option<ResponseHeader>),
+    /// Nothing was written, because the key has this other modification revision, which is 0 if it does not exist.
+    Conflict(u64),
 }
 
 /// Creates a candidate, and waits until its key is the oldest. The candidate keeps its queue position across Raft
@@ -56,12 +72,14 @@ pub(super) async fn acquire(
     // The call can wait indefinitely, so charge its memory to the budget for open streams.
     let _memory = call.api.reserve(Use::Open, CANDIDATE_COST_BYTES + call.share.bytes())?;
     call.share = Share::none();
-    let (has_client_lease, lease) =
-        (lease != 0, with_deadline(call.expires, lease_or_new(&mut call, lease)).await?);
+    let lease = with_deadline(call.expires, lease_or_new(&mut call, lease)).await?;
     // etcd's library formats the id as a signed number.
     let (sign, digits) = (if lease.cast_signed() < 0 { "-" } else { "" }, lease.cast_signed().unsigned_abs());
     let key = [&prefix(&name)[..], format!("{sign}{digits:x}").as_bytes()].concat().into();
-    let candidate = Candidate { api: Arc::clone(&call.api), name, key, value, lease };
+    let (withdrawal, _until_end) = Withdrawal::new(call.expires);
+    let _registration = call.api.service.candidates.subscribe();
+    let candidate =
+        Candidate { api: Arc::clone(&call.api), name, key, value, lease, withdrawal, _registration };
     let (mut claim, needs) = (None, Needs { leader: call.needs_leader, changes: true });
     let waiting = async {
         loop {
@@ -79,13 +97,10 @@ pub(super) async fn acquire(
     };
     let serving = call.api.while_serving(needs, with_deadline(call.expires, waiting));
     let result = call.api.while_logged_in(serving).await.unwrap_or_else(|| Err(errors::invalid_token()));
-    // Keep the key after `Unavailable`, so that a retry with the same lease keeps its queue position.
-    let keeps_key =
-        result.as_ref().err().is_none_or(|status| status.code == Code::Unavailable && has_client_lease);
-    if let Some(claim) = claim.as_mut().filter(|_| keeps_key) {
+    let (header, create_revision) = result?;
+    if let Some(claim) = &mut claim {
         claim.may_delete = false;
     }
-    let (header, create_revision) = result?;
     let Candidate { name, key, .. } = candidate;
     Ok((header, LeaderKey { name, key, rev: create_revision.cast_signed(), lease: lease.cast_signed() }))
 }
@@ -105,6 +120,7 @@ impl Candidate {
     /// Takes one step towards the lock. If the candidate has won, returns the header of the response, and the
     /// revision at which the key was created.
     async fn advance(&self, claim: &mut Option<Claim>) -> Result<Option<(ResponseHeader, u64)>, Status> {
+        let mut mod_revision = 0;
         if let Some(&Claim { create_revision, write_revision, .. }) = claim.as_ref() {
             let older = RangeQuery {
                 order: Order { by: SortBy::CreateRevision, descending: true },
@@ -131,43 +147,45 @@ impl Candidate {
                     return next_changes(&self.api, &mut query).await.map(|_deletion| None);
                 }
                 // This key is the oldest, but another call has written it since. Write it again to regain ownership.
-                (None, Some(own)) if own.create_revision == create_revision => {}
+                (None, Some(own)) if own.create_revision == create_revision => {
+                    mod_revision = own.mod_revision
+                }
                 _ => return Err(session_expired()),
             }
         }
-        let prior_create_revision = claim.as_mut().map(|replaced| {
-            replaced.may_delete = false;
-            replaced.create_revision
-        });
-        // The write has its own task, so that its key is deleted even if the client cancels the call meanwhile.
-        let (new, won) = tokio::spawn(self.clone().write(prior_create_revision))
-            .await
-            .map_err(|_stopping| errors::stopped())??;
-        let create_revision = claim.insert(new).create_revision;
-        Ok(won.map(|header| (header, create_revision)))
+        loop {
+            // The write has its own task, which learns the outcome and deletes the key even if the call ends meanwhile.
+            let writing = tokio::spawn(self.clone().write(mod_revision, claim.is_none()));
+            match writing.await.map_err(|_stopping| errors::stopped())?? {
+                Written::Claimed(new, won) => {
+                    let create_revision = new.create_revision;
+                    if let Some(mut replaced) = claim.replace(*new) {
+                        replaced.may_delete = false;
+                    }
+                    return Ok(won.map(|header| (header, create_revision)));
+                }
+                Written::Conflict(found) if claim.is_none() => mod_revision = found,
+                Written::Conflict(_) => return Ok(None),
+            }
+        }
     }
 
-    /// Writes the key, preserving its queue position if it exists. Also returns a header if the key is the oldest.
+    /// Writes the key if it was last modified at `mod_revision`, preserving its queue position if it exists.
     ///
-    /// `prior_create_revision` is the key's create revision, if this call has written the key before. The client may
-    /// have abandoned this call since, so a repeated write must neither recreate a deleted key nor overwrite a value
-    /// set by `Proclaim`.
-    async fn write(
-        self,
-        prior_create_revision: Option<u64>,
-    ) -> Result<(Claim, Option<ResponseHeader>), Status> {
-        let value = prior_create_revision.is_none().then_some(&self.value[..]);
+    /// Only the call's first write sets the value, so that a repeated one does not overwrite a value set by `Proclaim`.
+    async fn write(self, mod_revision: u64, is_first_write: bool) -> Result<Written, Status> {
+        let value = is_first_write.then_some(&self.value[..]);
         let put = Put { key: &self.key, value, lease: Some(self.lease), previous: true };
         let first = Query::Range(RangeQuery { keys_only: true, ..oldest_candidate_query(&self.name) });
-        let mut write = Transaction::of(Operation::Put(put)).then(Operation::Read(first));
-        write
-            .compare
-            .extend(prior_create_revision.map(|create_revision| {
-                Comparison::equal(&self.key, Target::CreateRevision(create_revision))
-            }));
-        let served = Call::with_default_timeout(&self.api).run(write).await?;
-        if !served.answer.succeeded {
-            return Err(session_expired());
+        let write = Transaction::of(Operation::Put(put))
+            .then(Operation::Read(first))
+            .when(Comparison::equal(&self.key, Target::ModRevision(mod_revision)))
+            .or_else(Operation::get(&self.key));
+        let mut call = Call::with_default_timeout(&self.api);
+        call.withdrawal = Some(self.withdrawal.clone());
+        let served = call.run(write).await?;
+        if let [OperationResult::Found(own)] = &served.answer.results[..] {
+            return Ok(Written::Conflict(own.as_ref().map_or(0, |own| own.meta.mod_revision)));
         }
         let [OperationResult::Put { previous }, OperationResult::Page(first)] = &served.answer.results[..]
         else {
@@ -179,29 +197,23 @@ impl Candidate {
         let is_first = first.records.first().is_some_and(|first| first.key == self.key);
         // If the key already existed and is the oldest, another call may have won with it.
         let may_delete = previous.is_none() || !is_first;
-        Ok((
-            Claim { candidate: self, create_revision, write_revision, may_delete },
-            is_first.then_some(served.header),
-        ))
+        let claim = Claim { candidate: self, create_revision, write_revision, may_delete };
+        Ok(Written::Claimed(Box::new(claim), is_first.then_some(served.header)))
     }
 
     /// Deletes the key unless it was modified after revision `write_revision`.
     async fn delete(self, write_revision: u64) {
         let is_owned = Comparison::equal(&self.key, Target::ModRevision(write_revision));
         let delete = Transaction::of(Operation::delete(&self.key)).when(is_owned);
+        let service = &self.api.service;
         // Retry until a leader responds, because the lease could keep the key alive long after this call.
-        let deleting = async {
-            while Call::with_default_timeout(&self.api)
-                .run(delete.clone())
-                .await
-                .is_err_and(|status| errors::is_temporary(&status))
-            {
-                sleep(FAILED_STEP_BACKOFF).await;
+        while let Err(status) = Call::with_default_timeout(&self.api).run(delete.clone()).await {
+            let has_stopped = service.observe().has_changed().is_err();
+            if has_stopped || service.health().current().is_removed || !errors::is_temporary(&status) {
+                tracing::debug!(error = %status.text, "cannot delete a lock or election key; it stays until its lease expires");
+                return;
             }
-            Ok(())
-        };
-        if let Err(status) = self.api.while_serving(Needs { leader: false, changes: false }, deleting).await {
-            tracing::debug!(error = %status.text, "cannot delete a lock or election key; it stays until its lease expires");
+            sleep(FAILED_STEP_BACKOFF).await;
         }
     }
 }
@@ -214,7 +226,9 @@ fn session_expired() -> Status {
 impl Drop for Claim {
     fn drop(&mut self) {
         if self.may_delete {
-            tokio::spawn(self.candidate.clone().delete(self.write_revision));
+            // Let go of the request, because the deletion can wait long for a leader, outside the memory budget.
+            let candidate = Candidate { name: Bytes::new(), value: Bytes::new(), ..self.candidate.clone() };
+            tokio::spawn(candidate.delete(self.write_revision));
         }
     }
 }

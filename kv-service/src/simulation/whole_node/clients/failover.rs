@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use kv_client::etcd::etcdserverpb::{AlarmRequest, AlarmResponse, AlarmType, alarm_request::AlarmAction};
 use kv_client::grpc::GrpcError;
 
 use super::Client;
@@ -13,20 +14,53 @@ use crate::simulation::whole_node::ledger::require;
 /// The nodes' request timeout. It outlasts the faults, so a quorum always elects a leader in time.
 pub(in crate::simulation::whole_node) const PATIENT_TIMEOUT: Duration = Duration::from_secs(25);
 
+/// Shorter than the default request timeout.
+const REFUSAL_TIME: Duration = Duration::from_secs(8);
+
 impl Client {
-    /// Requires reads to wait out a planned leader change.
+    /// Requires reads to wait out an election, unless their node dies.
     pub(super) async fn read_patiently(&mut self) {
         let node = self.any_node();
         let request = transaction([read_all(0, false)]);
         let attempt =
             Attempt { endpoint: &self.endpoints[node], needs_leader: false, timeout: PATIENT_TIMEOUT };
         let result = attempt.transact(&request).await;
+        let ledger = self.ledger.borrow();
+        let has_died = !ledger.is_healthy && matches!(result, Err(Failure::Grpc(GrpcError::Connection(_))));
         require!(
-            self.ledger.borrow(),
-            result.is_ok(),
+            ledger,
+            result.is_ok() || has_died,
             "ReadCompletes",
             "a read on node {node} failed: {result:?}"
         );
+    }
+
+    /// Raises the `NOSPACE` alarm, and then requires each write to fail long before its deadline.
+    pub(super) async fn write_without_space(&mut self) {
+        let alarm = AlarmRequest {
+            action: AlarmAction::Activate.into(),
+            member_id: 1,
+            alarm: AlarmType::Nospace.into(),
+        };
+        while self
+            .attempt_on_any()
+            .call::<AlarmResponse>("etcdserverpb.Maintenance/Alarm", &alarm)
+            .await
+            .is_err()
+        {
+            self.sleep_up_to(100).await;
+        }
+        while self.in_fault_phase() {
+            let node = self.any_node();
+            let request = transaction([self.put("k/refused".into(), 0)]);
+            let attempt =
+                Attempt { endpoint: &self.endpoints[node], needs_leader: false, timeout: REFUSAL_TIME };
+            let result = attempt.transact(&request).await;
+            let is_prompt = !matches!(result, Err(Failure::Timeout));
+            require!(self.ledger.borrow(), is_prompt, "RefusalArrives", "a write on node {node} hangs");
+            self.ledger.borrow_mut().count("writes without space");
+            self.sleep_up_to(20).await;
+        }
     }
 
     pub(super) async fn write_patiently(&mut self) {

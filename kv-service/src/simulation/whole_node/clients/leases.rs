@@ -12,7 +12,7 @@ use crate::simulation::testkit::etcd_client::calls::{KEEP_ALIVE, RENEW_EVERY};
 use crate::simulation::testkit::etcd_client::{Failure, Stream, UNAVAILABLE, requests::transaction};
 use crate::simulation::whole_node::ledger::require;
 
-const LOCK: &[u8] = b"lock";
+pub(super) const LOCK: &[u8] = b"lock";
 
 impl Client {
     async fn grant(&mut self, ttl: i64) -> Result<i64, Failure> {
