@@ -3,8 +3,9 @@
 //! Raft's own messages cannot tell them apart, because a voter is silent while it stores its vote. A status request needs
 //! no disk, so a node without a leader asks the voters whether they are electing one too.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
+use std::sync::{Mutex, PoisonError};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -12,6 +13,13 @@ use raft_core::types::NodeId;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Service;
+
+/// A slow disk looks hung during most of each fsync. So a voter still counts for this many election timeouts after it was
+/// last able to vote.
+const MAX_VOTE_TIMEOUTS: u32 = 8;
+
+/// When each voter last reported that it can vote, or else first answered, since this node lost its leader.
+type LastAble = Mutex<BTreeMap<NodeId, Instant>>;
 
 impl Service {
     /// Waits out an election. Returns whether there is a leader.
@@ -48,25 +56,25 @@ impl Service {
     /// Returns once two election timeouts pass without proof that a quorum is electing a leader.
     async fn quorum_lost(&self) {
         let election_timeout = self.parts.election_timeout;
+        let last_able = LastAble::default();
         loop {
             let deadline = Instant::now() + 2 * election_timeout;
             // Most elections are over by now, and cause no requests.
             sleep(election_timeout / 2).await;
-            if timeout_at(deadline, self.quorum_without_leader()).await.is_err() {
+            if timeout_at(deadline, self.electing_quorum(&last_able)).await.is_err() {
                 return;
             }
         }
     }
 
-    /// Waits until a quorum of voters has reported that it has no leader. A voter that follows a leader does not count,
-    /// because it will not vote.
-    async fn quorum_without_leader(&self) {
+    /// Waits until a quorum of voters has reported that it takes part in an election.
+    async fn electing_quorum(&self, last_able: &LastAble) {
         let Some(configuration) = self.observed.borrow().configuration.clone() else {
             return pending().await;
         };
         let quorum = configuration.quorum();
         let mut reports: FuturesUnordered<_> =
-            quorum.voters().into_iter().map(|voter| self.voter_without_leader(voter)).collect();
+            quorum.voters().into_iter().map(|voter| self.electing_voter(voter, last_able)).collect();
         let mut electing = BTreeSet::new();
         while let Some(voter) = reports.next().await {
             electing.insert(voter);
@@ -77,16 +85,29 @@ impl Service {
         pending().await
     }
 
-    async fn voter_without_leader(&self, voter: NodeId) -> NodeId {
-        while voter != self.parts.local.node_id && !self.reports_no_leader(voter).await {
+    async fn electing_voter(&self, voter: NodeId, last_able: &LastAble) -> NodeId {
+        while !self.is_electing(voter, last_able).await {
             sleep(self.parts.election_timeout / 4).await;
         }
         voter
     }
 
-    async fn reports_no_leader(&self, voter: NodeId) -> bool {
-        let Ok(Some(message)) = self.query_member(voter).await else { return false };
+    /// A voter that follows a leader does not count, because it will not vote.
+    async fn is_electing(&self, voter: NodeId, last_able: &LastAble) -> bool {
+        let message = match voter == self.parts.local.node_id {
+            true => self.status_message().await,
+            false => self.query_member(voter).await.ok().flatten(),
+        };
+        let Some(message) = message else { return false };
+        let mut last_able = last_able.lock().unwrap_or_else(PoisonError::into_inner);
+        let able_at = last_able.entry(voter).or_insert_with(Instant::now);
+        if message.can_vote() {
+            *able_at = Instant::now();
+        }
+        let max_vote_time = MAX_VOTE_TIMEOUTS * self.parts.election_timeout;
         let status = message.report.status;
-        status.leader_id.is_none() && status.cluster_id == self.cluster_id().map(|id| id.to_string())
+        able_at.elapsed() < max_vote_time
+            && status.leader_id.is_none()
+            && status.cluster_id == self.cluster_id().map(|id| id.to_string())
     }
 }

@@ -38,6 +38,15 @@ impl Service {
         let revision = stats.oldest_revision;
         let mut members = self.query_members().await;
         members.extend(self.status_message().await);
+        // A member that is connected but silent, for example because it is paused, may still have watches.
+        let peers = self.parts.forwarder.calls.peers();
+        let configuration = self.observed.borrow().configuration.clone()?;
+        let has_answered = |id| members.iter().any(|status| status.id() == Some(id));
+        let mut known = configuration.members().iter();
+        if let Some(silent) = known.find(|member| peers.is_connected(member.id) && !has_answered(member.id)) {
+            tracing::info!(revision, member = %silent.name, "a member does not report its watches: defragment again later");
+            return None;
+        }
         if let Some(member) =
             members.iter().find(|member| member.watched_from.is_some_and(|at| at <= revision))
         {

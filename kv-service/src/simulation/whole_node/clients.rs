@@ -35,6 +35,8 @@ pub(super) enum Role {
     Patient,
     /// Reads, and accepts no error.
     PatientReader,
+    /// Reads, and accepts only prompt errors.
+    PromptReader,
     /// Writes to a cluster that is out of space, and expects prompt errors.
     Refused,
     /// Writes large values, and deletes them in one revision.
@@ -106,6 +108,7 @@ pub(super) async fn run(
             Role::PatientReader => client.read_patiently().await,
             Role::ImpatientWriter => client.write_impatiently().await,
             Role::ImpatientCandidate => client.lock_impatiently().await,
+            Role::PromptReader => client.read_promptly().await,
             Role::Bursts => client.write_burst().await,
             Role::Bulk => client.write_bulk().await,
             Role::LongCommand => client.overtake_long_command().await,

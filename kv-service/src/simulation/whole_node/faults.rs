@@ -23,6 +23,8 @@ pub(super) enum Fault {
     Restart,
     /// A node is killed, usually the leader, and the disks of the others hang.
     SlowElection,
+    /// Like `SlowElection`, for so long that reads must give up.
+    BlockedElection,
     Pause,
     /// The node is partitioned from its peers. Clients can still reach all nodes.
     Isolate,
@@ -42,6 +44,12 @@ pub(super) enum Fault {
     Snapshot,
     /// The leader raises the cluster version. A scenario with this event starts as an upgrade trial.
     FinishTrial,
+}
+
+impl Fault {
+    const fn delays_election(self) -> bool {
+        matches!(self, Self::SlowElection | Self::BlockedElection)
+    }
 }
 
 pub(super) struct ActiveFault {
@@ -66,10 +74,10 @@ impl World {
         let is_leader = |node: &usize| {
             self.nodes[*node].handle().is_some_and(|node| node.observe().borrow().role == RoleName::Leader)
         };
-        let needs_leader = matches!(fault, Fault::Transfer | Fault::FinishTrial | Fault::SlowElection);
+        let needs_leader = matches!(fault, Fault::Transfer | Fault::FinishTrial) || fault.delays_election();
         let leader = (0..count).find(is_leader).filter(|_| needs_leader || self.dice.chance(400));
         let node = leader.unwrap_or_else(|| self.dice.place(count));
-        let affects_all = matches!(fault, Fault::LoseAllPower | Fault::SlowElection);
+        let affects_all = fault == Fault::LoseAllPower || fault.delays_election();
         let nodes: Vec<_> = if affects_all { (0..count).collect() } else { vec![node] };
         let conflicts = |active: &ActiveFault| active.nodes.iter().any(|node| nodes.contains(node));
         if self.active_faults.len() >= MAX_ACTIVE || self.active_faults.iter().any(conflicts) {
@@ -101,7 +109,7 @@ impl World {
                 nodes.iter().for_each(|&node| self.nodes[node].lose_power(&mut self.dice))
             }
             Fault::Restart => self.nodes[node].stop(),
-            Fault::SlowElection => {
+            Fault::SlowElection | Fault::BlockedElection => {
                 self.nodes.iter_mut().for_each(|node| node.disk_hangs = true);
                 self.nodes[node].kill();
             }
@@ -122,8 +130,15 @@ impl World {
             }
             Fault::Isolate | Fault::CutOneWay | Fault::SlowClient => {}
         }
-        let max_ms = if fault == Fault::Reset { 1 } else { self.dice.pick(&[300, 2000, 6000]) };
-        let ends_at = self.now + Duration::from_millis(self.dice.below(max_ms));
+        let millis = match fault {
+            Fault::SlowElection => self.dice.below(3500),
+            Fault::BlockedElection => 9500,
+            _ => {
+                let max_ms = if fault == Fault::Reset { 1 } else { self.dice.pick(&[300, 2000, 6000]) };
+                self.dice.below(max_ms)
+            }
+        };
+        let ends_at = self.now + Duration::from_millis(millis);
         self.active_faults.push(ActiveFault { fault, nodes, links, ends_at });
     }
 
@@ -135,7 +150,7 @@ impl World {
             (node.is_paused, node.disk_hangs, node.stalls_jobs) = (false, false, false);
             node.fs.set_capacity(None);
             if matches!(fault, Fault::Kill | Fault::LosePower | Fault::LoseAllPower | Fault::Restart)
-                || fault == Fault::SlowElection && !node.is_running()
+                || fault.delays_election() && !node.is_running()
             {
                 node.start(&self.network, self.dice.next_u64(), self.now);
             }

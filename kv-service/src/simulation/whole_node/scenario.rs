@@ -183,6 +183,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         &[Patient, Patient, Patient],
     ),
     three_node("reads during slow elections", &[SlowElection], &[PatientReader, PatientReader]),
+    three_node("reads during blocked elections", &[BlockedElection], &[PromptReader, PromptReader]),
     three_node("refused writes on broken connections", &[Reset], &[Refused, Refused, Refused]),
     three_node(
         "ended calls under faults",

@@ -206,3 +206,18 @@ async fn defragment_keeps_a_revision_that_a_watch_on_another_member_has_yet_to_r
     drop(slow);
     eventually("the compaction", async || (defragment(&grpc).await.0 > deleted).then_some(())).await;
 }
+
+#[tokio::test]
+async fn timed_defragment_keeps_a_revision_while_a_member_is_paused_but_not_while_it_is_down() {
+    let mut cluster = Cluster::start(3);
+    let leader = cluster.leader().await;
+    let grpc = Grpc::connect(&cluster.nodes[leader].client).await;
+    let deleted = delete_junk(&grpc).await;
+    compact(&grpc, deleted).await;
+    let follower = &mut cluster.nodes[(leader + 1) % 3];
+    follower.wait_for_status().await;
+    follower.signal(Signal::STOP);
+    assert_eq!(defragment(&grpc).await.0, deleted);
+    follower.kill();
+    eventually("the compaction", async || (defragment(&grpc).await.0 > deleted).then_some(())).await;
+}

@@ -244,3 +244,25 @@ async fn a_stopping_member_removes_its_waiters_but_not_the_holder() {
         cluster.nodes[stopping].wait_for_status().await;
     }
 }
+
+#[tokio::test]
+async fn calls_that_share_a_lease_need_only_a_few_entries_each() {
+    const CALLS: u64 = 100;
+    let (cluster, grpc) = start().await;
+    let leader = &cluster.nodes[cluster.leader().await];
+    let held = lock(grpc.clone(), lease(&grpc).await).await;
+    let shared = lease(&grpc).await;
+    let before = leader.wait_for_status().await.log.last_index;
+    let waiting: Vec<_> = (0..CALLS).map(|_| tokio::spawn(lock(grpc.clone(), shared))).collect();
+    eventually("a write of each call", async || {
+        let keys = range(&grpc, range_request("lock/", "lock0")).await.unwrap().kvs;
+        keys.iter().any(|pair| pair.version.cast_unsigned() == CALLS).then_some(())
+    })
+    .await;
+    unlock(&grpc, held).await;
+    for call in waiting {
+        assert_eq!(call.await.unwrap().key, format!("lock/{shared:x}"));
+    }
+    let entries = leader.wait_for_status().await.log.last_index - before;
+    assert!(entries < 5 * CALLS, "{entries} entries");
+}

@@ -8,8 +8,9 @@
 //! delete the key, only while it owns the key. In addition, a call never deletes a key with which an earlier owner may
 //! already have won. So no call releases a lock that another call has acquired.
 //!
-//! Invariant (late write): each write requires the key to be as the call last saw it. A write that is still on its way
-//! when its call ends therefore cannot replace the value or the ownership of a later retry.
+//! Invariant (late write): a call's first write requires the key to be as the call last saw it. A write that is still on
+//! its way when its call ends therefore cannot replace the value or the ownership of a later retry. Only calls that run
+//! at the same time with one lease give up this condition, or they would keep failing each other's writes.
 
 use std::sync::Arc;
 
@@ -42,6 +43,8 @@ struct Candidate {
     withdrawal: Withdrawal,
     /// Makes a stopping node wait for the removal of the key.
     _registration: watch::Receiver<()>,
+    /// The memory for the name and the value, which a write can hold beyond the end of the call.
+    _memory: Option<Arc<Share>>,
 }
 
 /// A candidate key that this call has written. Dropping the claim deletes the key, if that is safe.
@@ -53,11 +56,22 @@ struct Claim {
     may_delete: bool,
 }
 
+/// What a write requires of the key.
+#[derive(Clone, Copy)]
+enum Condition {
+    /// The key was last modified at this revision, or does not exist if it is 0.
+    ModifiedAt(u64),
+    /// The call has written the key before, which then had this create revision. The write keeps the value, because
+    /// `Proclaim` may have set it.
+    CreatedAt(u64),
+    None,
+}
+
 /// The result of an attempt to write the key.
 enum Written {
     /// The header is present if the key is the oldest.
     Claimed(Box<Claim>, Option<ResponseHeader>),
-    /// Nothing was written, because the key has this other modification revision, which is 0 if it does not exist.
+    /// Nothing was written, because the key is not as required. It has this modification revision, or 0.
     Conflict(u64),
 }
 
@@ -70,7 +84,7 @@ pub(super) async fn acquire(
     value: Bytes,
 ) -> Result<(ResponseHeader, LeaderKey), Status> {
     // The call can wait indefinitely, so charge its memory to the budget for open streams.
-    let _memory = call.api.reserve(Use::Open, CANDIDATE_COST_BYTES + call.share.bytes())?;
+    let _memory = Some(Arc::new(call.api.reserve(Use::Open, CANDIDATE_COST_BYTES + call.share.bytes())?));
     call.share = Share::none();
     let lease = with_deadline(call.expires, lease_or_new(&mut call, lease)).await?;
     // etcd's library formats the id as a signed number.
@@ -79,7 +93,7 @@ pub(super) async fn acquire(
     let (withdrawal, _until_end) = Withdrawal::new(call.expires);
     let _registration = call.api.service.candidates.subscribe();
     let candidate =
-        Candidate { api: Arc::clone(&call.api), name, key, value, lease, withdrawal, _registration };
+        Candidate { api: Arc::clone(&call.api), name, key, value, lease, withdrawal, _registration, _memory };
     let (mut claim, needs) = (None, Needs { leader: call.needs_leader, changes: true });
     let waiting = async {
         loop {
@@ -120,7 +134,7 @@ impl Candidate {
     /// Takes one step towards the lock. If the candidate has won, returns the header of the response, and the
     /// revision at which the key was created.
     async fn advance(&self, claim: &mut Option<Claim>) -> Result<Option<(ResponseHeader, u64)>, Status> {
-        let mut mod_revision = 0;
+        let mut condition = Condition::ModifiedAt(0);
         if let Some(&Claim { create_revision, write_revision, .. }) = claim.as_ref() {
             let older = RangeQuery {
                 order: Order { by: SortBy::CreateRevision, descending: true },
@@ -148,14 +162,14 @@ impl Candidate {
                 }
                 // This key is the oldest, but another call has written it since. Write it again to regain ownership.
                 (None, Some(own)) if own.create_revision == create_revision => {
-                    mod_revision = own.mod_revision
+                    condition = Condition::CreatedAt(create_revision)
                 }
                 _ => return Err(session_expired()),
             }
         }
         loop {
             // The write has its own task, which learns the outcome and deletes the key even if the call ends meanwhile.
-            let writing = tokio::spawn(self.clone().write(mod_revision, claim.is_none()));
+            let writing = tokio::spawn(self.clone().write(condition));
             match writing.await.map_err(|_stopping| errors::stopped())?? {
                 Written::Claimed(new, won) => {
                     let create_revision = new.create_revision;
@@ -164,23 +178,31 @@ impl Candidate {
                     }
                     return Ok(won.map(|header| (header, create_revision)));
                 }
-                Written::Conflict(found) if claim.is_none() => mod_revision = found,
-                Written::Conflict(_) => return Ok(None),
+                Written::Conflict(found) => {
+                    condition = match condition {
+                        Condition::ModifiedAt(0) => Condition::ModifiedAt(found),
+                        Condition::ModifiedAt(_) if found == 0 => Condition::ModifiedAt(0),
+                        Condition::ModifiedAt(_) | Condition::None => Condition::None,
+                        Condition::CreatedAt(_) => return Err(session_expired()),
+                    }
+                }
             }
         }
     }
 
-    /// Writes the key if it was last modified at `mod_revision`, preserving its queue position if it exists.
-    ///
-    /// Only the call's first write sets the value, so that a repeated one does not overwrite a value set by `Proclaim`.
-    async fn write(self, mod_revision: u64, is_first_write: bool) -> Result<Written, Status> {
-        let value = is_first_write.then_some(&self.value[..]);
+    /// Writes the key, preserving its queue position if it exists.
+    async fn write(self, condition: Condition) -> Result<Written, Status> {
+        let (required, value) = match condition {
+            Condition::ModifiedAt(revision) => (Some(Target::ModRevision(revision)), Some(&self.value[..])),
+            Condition::CreatedAt(revision) => (Some(Target::CreateRevision(revision)), None),
+            Condition::None => (None, Some(&self.value[..])),
+        };
         let put = Put { key: &self.key, value, lease: Some(self.lease), previous: true };
         let first = Query::Range(RangeQuery { keys_only: true, ..oldest_candidate_query(&self.name) });
-        let write = Transaction::of(Operation::Put(put))
+        let mut write = Transaction::of(Operation::Put(put))
             .then(Operation::Read(first))
-            .when(Comparison::equal(&self.key, Target::ModRevision(mod_revision)))
             .or_else(Operation::get(&self.key));
+        write.compare.extend(required.map(|target| Comparison::equal(&self.key, target)));
         let mut call = Call::with_default_timeout(&self.api);
         call.withdrawal = Some(self.withdrawal.clone());
         let served = call.run(write).await?;
@@ -227,7 +249,12 @@ impl Drop for Claim {
     fn drop(&mut self) {
         if self.may_delete {
             // Let go of the request, because the deletion can wait long for a leader, outside the memory budget.
-            let candidate = Candidate { name: Bytes::new(), value: Bytes::new(), ..self.candidate.clone() };
+            let candidate = Candidate {
+                name: Bytes::new(),
+                value: Bytes::new(),
+                _memory: None,
+                ..self.candidate.clone()
+            };
             tokio::spawn(candidate.delete(self.write_revision));
         }
     }

@@ -35,6 +35,15 @@ impl Client {
         );
     }
 
+    /// Requires a read to succeed or fail well before its deadline.
+    pub(super) async fn read_promptly(&mut self) {
+        let node = self.any_node();
+        let attempt = Attempt { endpoint: &self.endpoints[node], needs_leader: false, timeout: REFUSAL_TIME };
+        let result = attempt.transact(&transaction([read_all(0, false)])).await;
+        let is_prompt = !matches!(result, Err(Failure::Timeout));
+        require!(self.ledger.borrow(), is_prompt, "RefusalArrives", "a read on node {node} hangs");
+    }
+
     /// Raises the `NOSPACE` alarm, and then requires each write to fail long before its deadline.
     pub(super) async fn write_without_space(&mut self) {
         let alarm = AlarmRequest {
