@@ -111,6 +111,9 @@ pub struct ExtraOptions {
     /// `Deserialize` implementations of the command and the state, and catches any panics. It is enabled by default,
     /// except in builds with `panic = "abort"`. In such a build, enable it only if those implementations cannot panic.
     pub check_types: bool,
+    /// Makes this replica a preferred leader. Once it has been caught up for a while, it asks the leader to transfer
+    /// leadership to it, unless that leader is preferred too. Elections are unaffected. The default is `false`.
+    pub preferred_leader: bool,
     pub(super) connector: Option<CustomConnector>,
 }
 
@@ -139,6 +142,7 @@ impl Default for ExtraOptions {
             hold_version: None,
             compare_interval: Some(Duration::from_secs(2)),
             check_types: cfg!(panic = "unwind"),
+            preferred_leader: false,
             connector: None,
         }
     }
