@@ -5,6 +5,10 @@
 //! Under load it adds a margin to that index, and increases the margin whenever a member has already applied past the
 //! chosen index.
 //!
+//! Rounds can overlap, but a member computes one digest at a time. An ordinary round claims the member only once its
+//! entry is applied, so a round that waits never delays another. The round before an upgrade needs every member's
+//! digest, so it claims each member in advance, and waits for members that lag.
+//!
 //! Every replica also runs a round at startup and at shutdown. Otherwise a fast rolling upgrade could replace all old
 //! binaries before the leader's next round.
 
@@ -14,17 +18,19 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 
+use bytes::Bytes;
 use raft_core::RoleName;
 use raft_core::configuration::Configuration;
 use raft_core::node::NodeHandle;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{EntryId, LogIndex, NodeId};
+use tokio::sync::OwnedMutexGuard;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::fingerprint::{BYTE_ORDER_ADVICE, Fingerprint};
 use super::proof::{Replay, ReplayCheck};
-use super::protocol::{Difference, DigestRequest, Request};
+use super::protocol::{Difference, DigestRequest, Request, UPGRADE_MARK};
 use super::{lock, versions};
 use crate::node::calls::forward::Forwarder;
 use round::DigestResponse;
@@ -32,6 +38,9 @@ pub(super) use round::Round;
 
 /// How long a member waits for the requested index to be applied.
 const ENTRY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How many times the wait is repeated for an upgrade, as long as new entries are committed.
+const UPGRADE_ENTRY_WAITS: u64 = 4;
 
 /// How long the leader waits for a member's digest. Generous, to allow for large states.
 const DIGEST_TIMEOUT: Duration = Duration::from_mins(5);
@@ -64,8 +73,9 @@ struct State {
     /// Caches the latest digest, so that an idle replica does not recompute it.
     cached_digest: Option<(DigestRequest, Fingerprint)>,
     digest_time: Duration,
-    /// Added to the last log index to choose the next round's index.
-    index_margin: u64,
+    /// Added to the last log index to choose the next round's index. An upgrade's rounds need a margin of their own,
+    /// so the key is the digest's version.
+    index_margins: BTreeMap<u32, u64>,
     difference: Option<Difference>,
 }
 
@@ -155,46 +165,87 @@ impl<M: StateMachine> Comparison<M> {
     }
 
     /// Returns `None` if the replica cannot compute the digest right now.
-    pub(super) async fn serve_digest(&self, request: DigestRequest) -> Option<DigestResponse> {
+    pub(super) async fn serve_digest(
+        &self,
+        request: DigestRequest,
+        is_upgrade: bool,
+    ) -> Option<DigestResponse> {
+        if !is_upgrade && let Some(response) = self.try_digest(request, None, false).await {
+            return Some(response);
+        }
+        // Decline only after the running digest, so that competing rounds restart together and one wins every member.
         let guard = Arc::clone(&self.digest_lock).lock_owned().await;
-        let (DigestRequest { at, version }, status) = (request, self.node.status().await?);
-        let cached = self.cached_fingerprint(request);
+        let is_available =
+            self.node.applied_index() == request.at || self.cached_fingerprint(request).is_some();
+        (is_upgrade || is_available).then_some(())?;
+        self.try_digest(request, Some(guard), is_upgrade).await
+    }
+
+    /// Without a `guard` of the digest lock, fails if the lock is taken when the entry is applied.
+    async fn try_digest(
+        &self,
+        request: DigestRequest,
+        guard: Option<OwnedMutexGuard<()>>,
+        is_upgrade: bool,
+    ) -> Option<DigestResponse> {
+        let DigestRequest { at, version } = request;
         let is_trusted = self.replay_check.has_passed();
+        let response =
+            |applied, fingerprint, took| Some(DigestResponse { applied, fingerprint, took, is_trusted });
+        let status = self.node.status().await?;
+        let cached = self.cached_fingerprint(request);
         if cached.is_some() || !self.is_enabled() {
-            return Some(DigestResponse {
-                applied: at,
-                fingerprint: cached,
-                took: Duration::ZERO,
-                is_trusted,
-            });
+            return response(at, cached, Duration::ZERO);
         }
         // Decline during a snapshot, to avoid holding two copies of the state.
         if status.is_creating_snapshot {
             return None;
         }
+        // The closure must not own `guard`, because the node keeps an abandoned read until its entry is applied.
+        let needed_lock = guard.is_none().then(|| Arc::clone(&self.digest_lock));
         let prepare = move |state: &M, applied: EntryId| {
             let start = Instant::now();
-            (applied.index, start, (applied.index == at).then(|| state.prepare_digest(version)).flatten())
+            let is_on_time = applied.index == at;
+            let claimed =
+                needed_lock.filter(|_| is_on_time).map(|lock| lock.try_lock_owned()).transpose().ok()?;
+            Some((applied.index, start, is_on_time.then(|| state.prepare_digest(version)).flatten(), claimed))
         };
-        let prepared = tokio::select! {
+        let (applied, start, digester, claimed) = tokio::select! {
             biased;
-            prepared = self.node.read_in_background(at, prepare) => prepared.ok()?,
-            Err(_elapsed) = timeout(ENTRY_TIMEOUT, self.node.wait_applied(at)) => return None,
+            prepared = self.node.read_in_background(at, prepare) => prepared.ok()??,
+            false = self.wait_for_entry(at, is_upgrade) => return None,
         };
-        let (applied, start, Some(digester)) = prepared else {
-            return Some(DigestResponse {
-                applied: prepared.0,
-                fingerprint: None,
-                took: Duration::ZERO,
-                is_trusted,
-            });
-        };
+        let Some(digester) = digester else { return response(applied, None, Duration::ZERO) };
         let (fingerprint, _guard) =
-            spawn_blocking(move || (Fingerprint::compute(digester), guard)).await.ok()?;
+            spawn_blocking(move || (Fingerprint::compute(digester), guard.or(claimed))).await.ok()?;
         let mut state = lock(&self.state);
         state.cached_digest = fingerprint.map(|fingerprint| (request, fingerprint));
         state.digest_time = start.elapsed();
-        Some(DigestResponse { applied, fingerprint, took: state.digest_time, is_trusted })
+        response(applied, fingerprint, state.digest_time)
+    }
+
+    /// Returns whether the entry `at` was applied in time.
+    async fn wait_for_entry(&self, at: LogIndex, is_upgrade: bool) -> bool {
+        // An upgrade's margin may have to cover another round's digest.
+        let repeats =
+            if is_upgrade { UPGRADE_ENTRY_WAITS + lock(&self.state).digest_time.as_secs() } else { 0 };
+        let expired = async {
+            let mut before = self.node.applied_index();
+            sleep(ENTRY_TIMEOUT).await;
+            for _ in 0..repeats {
+                // The read waits until this replica has caught up, so its own lag does not count.
+                let Some(applied) = self.node.read_index().await.ok().filter(|now| *now > before) else {
+                    break;
+                };
+                before = applied;
+                sleep(ENTRY_TIMEOUT).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            applied = self.node.wait_applied(at) => applied.is_ok(),
+            () = expired => false,
+        }
     }
 
     async fn check_replay(&self, replay: Replay) {
@@ -266,20 +317,24 @@ impl<M: StateMachine> Comparison<M> {
         Some(round)
     }
 
-    /// Requests every member's digest in the format of `version`, which defaults to the cluster's version.
-    pub(super) async fn round(self: &Arc<Self>, version: Option<u32>) -> Option<Round> {
+    /// Requests every member's digest, in the format of the cluster's version or of the version to `upgrade_to`.
+    pub(super) async fn round(self: &Arc<Self>, upgrade_to: Option<u32>) -> Option<Round> {
         let members = self.node.observe().borrow().configuration.clone()?;
+        let version = upgrade_to.or(versions::application_version(&members)).unwrap_or(1);
         let last = self.node.status().await?.raft.last.index;
-        let index_margin = lock(&self.state).index_margin;
-        let at = LogIndex(last.0 + index_margin);
-        let request =
-            DigestRequest { at, version: version.or(versions::application_version(&members)).unwrap_or(1) };
-        let responses = self.collect_digests(&members, request).await;
-        lock(&self.state).index_margin = match responses.values().map(|response| response.applied).max() {
-            Some(furthest) if furthest > at => 2 * (index_margin + furthest.0 - at.0),
-            Some(_) => index_margin,
-            None => 0,
+        let margin = lock(&self.state).index_margins.get(&version).copied().unwrap_or(0);
+        let at = LogIndex(last.0 + margin);
+        let request = DigestRequest { at, version };
+        let (responses, is_near) = tokio::join!(
+            self.collect_digests(&members, request, upgrade_to.is_some()),
+            self.wait_for_entry(at, false)
+        );
+        let next_margin = match responses.values().map(|response| response.applied).max() {
+            Some(furthest) if furthest > at => 2 * (margin + furthest.0 - at.0),
+            _ if is_near => margin,
+            _ => 0,
         };
+        lock(&self.state).index_margins.insert(version, next_margin);
         Some(Round { request, members, responses })
     }
 
@@ -287,16 +342,19 @@ impl<M: StateMachine> Comparison<M> {
         self: &Arc<Self>,
         members: &Configuration,
         request: DigestRequest,
+        is_upgrade: bool,
     ) -> BTreeMap<NodeId, DigestResponse> {
         let mut tasks = JoinSet::new();
         for id in members.members().iter().map(|member| member.id) {
             let this = Arc::clone(self);
             tasks.spawn(async move {
                 if id == this.forwarder.id {
-                    return Some((id, this.serve_digest(request).await?));
+                    return Some((id, this.serve_digest(request, is_upgrade).await?));
                 }
-                let head = Request::Digest(request).query(this.forwarder.clone(), id, DIGEST_TIMEOUT).await?;
-                Some((id, DigestResponse::decode(&head)?))
+                let tail = Bytes::from_static(if is_upgrade { UPGRADE_MARK } else { &[] });
+                let response =
+                    Request::Digest(request).send(tail, this.forwarder.clone(), id, DIGEST_TIMEOUT).await?;
+                Some((id, DigestResponse::decode(&response.message.head)?))
             });
         }
         let mut responses = BTreeMap::new();

@@ -74,7 +74,7 @@ impl Health {
             let cluster_problem = match (raft.leader, members) {
                 (_, Some(members)) if raft.role == RoleName::Leader => is_commit_stuck
                     .then(|| explain_commit_stall(&status, &members))
-                    .or_else(|| versions.obstacle()),
+                    .or_else(|| versions.obstacle(&status, &members)),
                 (Some(leader), _) => {
                     let head = Request::Stuck.query(forwarder.clone(), leader, 2 * CHECK_INTERVAL).await;
                     head.and_then(|head| postcard::from_bytes(&head).ok())
@@ -153,7 +153,7 @@ fn explain_commit_stall(status: &NodeStatus, members: &Configuration) -> String 
 impl<M: StateMachine> Replica<M> {
     /// Explains why this replica or its cluster is stuck or may return wrong results, which member is responsible, and
     /// how to fix it. An ongoing upgrade is reported only while commands are being rejected as too new. A member that is
-    /// down is reported only if it blocks an upgrade.
+    /// down is reported only if it blocks an upgrade, and a slow member only if it has delayed one for a minute.
     pub fn problem(&self) -> Option<String> {
         let messages = self.problems().into_iter().map(|problem| problem.message);
         messages.reduce(|all, next| format!("{all}\n{next}"))

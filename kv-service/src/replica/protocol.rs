@@ -14,6 +14,9 @@ use crate::node::calls::forward::Forwarder;
 use crate::node::calls::{CallResponse, Message, Verdict};
 use crate::node::proposals::Attempt;
 
+/// The tail of a [`Request::Digest`] on which an upgrade depends. Releases before 0.1.8 neither send nor read it.
+pub(super) const UPGRADE_MARK: &[u8] = &[1];
+
 /// The head of a request. The order of the variants is part of the protocol.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Request {
@@ -21,7 +24,7 @@ pub(super) enum Request {
     Propose(Option<Attempt>),
     /// The response head is empty on success, and otherwise holds the rejection reason.
     ChangeMembers(Change),
-    /// The response head is a [`SupportedVersions`]. Also served before the replica is a member.
+    /// The response head is a `versions::Advertised`. Also served before the replica is a member.
     Version,
     /// The response head is empty, or a `DigestResponse`.
     Digest(DigestRequest),
@@ -78,7 +81,7 @@ pub(super) struct NewMember {
     pub(super) newest_version: u32,
 }
 
-/// The response to [`Request::Version`]. Field order is part of the protocol.
+/// The start of the response to [`Request::Version`]. Field order is part of the protocol.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct SupportedVersions {
     /// The binary's application version.

@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::changes::MembershipChanger;
 use super::comparison::Comparison;
 use super::health::Health;
-use super::protocol::{Change, Request, SupportedVersions};
+use super::protocol::{Change, Request, SupportedVersions, UPGRADE_MARK};
 use super::schemas::Schemas;
 use super::upgrade_snapshot::OldEntries;
 use super::versions::Versions;
@@ -95,8 +95,9 @@ impl<M: StateMachine> Handler for RequestHandler<M> {
                 responder.send(Verdict::Done { committed: None }, Message { head: Bytes::new(), tail });
             })),
             Some(Request::Digest(digest_request)) => {
+                let is_upgrade = request.tail == UPGRADE_MARK;
                 drop(tokio::spawn(async move {
-                    respond(responder, this.comparison.serve_digest(digest_request).await)
+                    respond(responder, this.comparison.serve_digest(digest_request, is_upgrade).await)
                 }));
             }
             Some(Request::Compared(difference)) => {

@@ -113,6 +113,7 @@ impl<M: StateMachine> Replica<M> {
         let old_entries_task = old_entries.run(snapshot_version, node.clone(), Arc::clone(&self.comparison));
         self.tasks.spawn(async move { _ = old_entries_task.await });
         self.tasks.spawn(Arc::clone(&self.schemas).run(node.clone(), forwarder.clone()));
+        self.tasks.spawn(Arc::clone(&self.versions).run_startup_checks());
         let connector = Arc::clone(&self.connector);
         self.tasks.spawn(recovery::watch_for_split_brain(
             connector,

@@ -19,10 +19,11 @@ use std::time::Duration;
 use raft_core::RoleName;
 use raft_core::configuration::{Configuration, MemberChange};
 use raft_core::error::ReadError;
-use raft_core::node::{Consistency, NodeHandle, Observation};
+use raft_core::node::{Consistency, NodeHandle, NodeStatus, Observation};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{NodeId, Term};
-use tokio::sync::OnceCell;
+use serde::Serialize;
+use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::comparison::Comparison;
@@ -42,10 +43,14 @@ pub(super) const VERSIONED_CLUSTER_VERSION: u32 = 4;
 /// The interval between the leader's attempts to raise the version.
 const RAISE_INTERVAL: Duration = Duration::from_millis(500);
 
+/// How long a command waits for a member's version.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a member may be unresponsive before it is reported as blocking the upgrade. Longer than a typical restart.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(10);
+
+/// How long running members may delay the upgrade before they are reported as slow.
+const SLOW_AFTER: Duration = Duration::from_mins(1);
 
 /// How long a problem is reported after a command is refused for needing a newer version. Holding back the version
 /// counts as a problem only when it causes such a refusal.
@@ -98,29 +103,55 @@ impl SupportedVersions {
     }
 }
 
-/// The result of asking the members which version they allow.
-struct VersionPoll {
-    /// The highest version that all responding members allow, but at least the current version.
-    allowed: u32,
-    /// The first member found to be blocking the upgrade.
-    blocker: Option<String>,
-    unresponsive: Vec<String>,
+/// The response to [`Request::Version`]. Field order is part of the protocol.
+#[derive(Clone, Copy, Serialize)]
+pub(super) struct Advertised {
+    now: SupportedVersions,
+    /// The version that the replica will allow if its startup checks pass. Releases before 0.1.8 omit this field.
+    expected: u32,
 }
 
-/// Records that a command was refused because `member` keeps the cluster at `version`.
+impl Advertised {
+    fn decode(head: &[u8]) -> Self {
+        let now = SupportedVersions::from_response(head);
+        let (_, expected) = postcard::from_bytes(head).unwrap_or((now, now.allowed));
+        Self { now, expected }
+    }
+}
+
+/// The result of asking the members which version they allow.
+#[derive(Default)]
+struct VersionPoll {
+    /// The highest version that all responding members expect to allow, but at least the current version.
+    allowed: u32,
+    /// The first member found to be blocking the upgrade.
+    blocker: Option<Blocker>,
+    /// The members that have not responded, or have not finished their startup checks.
+    pending: Vec<String>,
+    /// A member that has neither responded nor a connection to this replica.
+    unreachable: Option<Blocker>,
+}
+
+/// The name of a member that keeps the cluster at its version, and what to do about it.
+type Blocker = (String, &'static str);
+
+const OLD_BINARY_ADVICE: &str =
+    "Run the new binary on that member without `hold_version`, and check what `problem()` reports there";
+const NEW_BINARY_ADVICE: &str = "That member already has the new binary: check whether it sets `hold_version`, and what `problem()` reports there";
+const UNREACHABLE_ADVICE: &str = "That member is unreachable: check that it is running";
+
+/// Records that a command was refused because `blocker` keeps the cluster at `version`.
 struct Refusal {
     version: u32,
-    member: String,
+    blocker: Blocker,
     at: Instant,
 }
 
 /// Why the leader does not raise the version, although the binaries allow it.
 enum Obstacle {
-    Unresponsive {
-        members: Vec<String>,
-        since: Instant,
-    },
-    /// The replicas' states or types would differ in the next version. The text is printed after "because".
+    /// These members have not confirmed the version or returned their digests. They may be down, or merely slow.
+    Pending { members: Vec<String>, since: Instant },
+    /// The replicas' states or types would differ in the next version. The text is the whole report.
     Diverged(String),
 }
 
@@ -143,6 +174,8 @@ pub(super) struct Versions<M: StateMachine> {
     schemas: Arc<Schemas>,
     /// Whether the cluster has reached this binary's version.
     is_newest: AtomicBool,
+    /// Whether this replica has replayed its log, run the replay check and exchanged its types since it started.
+    is_checked: watch::Sender<bool>,
     /// Set once the first request has waited for a pending version increase.
     initial_wait: OnceCell<()>,
     refusal: Mutex<Option<Refusal>>,
@@ -167,67 +200,79 @@ impl<M: StateMachine> Versions<M> {
             comparison,
             schemas,
             is_newest,
+            is_checked: watch::Sender::new(false),
             initial_wait: OnceCell::new(),
             refusal: Mutex::default(),
             obstacle: Mutex::default(),
         }
     }
 
-    /// Returns the highest version that this replica allows. That is 1 unless the replica has replayed its log, and its
-    /// state and types match those of the other members. A faulty binary is thus caught while rollback is still
-    /// possible.
-    async fn locally_allowed_version(&self) -> u32 {
-        let checked = async {
-            self.node.read_index().await.ok()?;
-            self.comparison.replay_check.wait_checked().await;
-            self.schemas.wait_exchanged().await;
-            Some(())
-        };
-        let is_checked = matches!(timeout(RESPONSE_TIMEOUT / 2, checked).await, Ok(Some(())));
+    pub(super) async fn run_startup_checks(self: Arc<Self>) {
+        let mut observed = self.node.observe();
+        while self.node.read_index().await.is_err() {
+            if let Ok(Err(_stopped)) = timeout(RAISE_INTERVAL / 10, observed.changed()).await {
+                return;
+            }
+        }
+        self.comparison.replay_check.wait_checked().await;
+        self.schemas.wait_exchanged().await;
+        self.is_checked.send_replace(true);
+    }
+
+    /// Returns the versions that this replica allows. That is only version 1 unless the replica has replayed its log,
+    /// and its state and types match those of the other members. A faulty binary is thus caught while rollback is
+    /// still possible.
+    async fn local_versions(&self) -> Advertised {
+        let mut checked = self.is_checked.subscribe();
+        let is_checked =
+            timeout(RESPONSE_TIMEOUT / 2, checked.wait_for(|is_checked| *is_checked)).await.is_ok();
         let problem = self.comparison.problem().or_else(|| self.schemas.problem());
-        if is_checked && problem.is_none() { self.supported.allowed } else { 1 }
+        let expected = if problem.is_none() { self.supported.allowed } else { 1 };
+        let allowed = if is_checked { expected } else { 1 };
+        Advertised { now: SupportedVersions { allowed, ..self.supported }, expected }
     }
 
     /// This replica's response to a version request. A leader that has found divergence allows only version 1, so that
     /// callers do not wait for an upgrade.
-    pub(super) async fn advertised(&self) -> SupportedVersions {
+    pub(super) async fn advertised(&self) -> Advertised {
         let term = self.forwarder.observed.borrow().term;
-        let is_blocked =
-            matches!(&*lock(&self.obstacle), Some((at, _, Obstacle::Diverged(_))) if *at == term);
-        SupportedVersions {
-            allowed: if is_blocked { 1 } else { self.locally_allowed_version().await },
-            ..self.supported
+        if matches!(&*lock(&self.obstacle), Some((at, _, Obstacle::Diverged(_))) if *at == term) {
+            return Advertised { now: SupportedVersions { allowed: 1, ..self.supported }, expected: 1 };
         }
+        self.local_versions().await
     }
 
-    async fn poll(&self, locally_allowed: u32, members: &Configuration) -> VersionPoll {
+    /// Asks the members in turn, and waits up to `limit` for each.
+    async fn poll(&self, local: Advertised, members: &Configuration, limit: Duration) -> VersionPoll {
         let current = self.supported.version_in(members);
-        let mut poll =
-            VersionPoll { allowed: locally_allowed.max(current), blocker: None, unresponsive: Vec::new() };
-        let mut last_asked = members.member(self.forwarder.id);
-        for member in members.members().iter().filter(|member| member.id != self.forwarder.id) {
-            if poll.allowed == current {
-                break;
-            }
-            last_asked = Some(member);
-            let response = Request::Version.send(
-                Default::default(),
-                self.forwarder.clone(),
-                member.id,
-                RESPONSE_TIMEOUT,
-            );
-            match response.await {
-                Some(response) => {
-                    poll.allowed = poll
-                        .allowed
-                        .min(SupportedVersions::from_response(&response.message.head).allowed)
-                        .max(current);
+        let mut poll = VersionPoll { allowed: local.expected.max(current), ..VersionPoll::default() };
+        let others = members.members().iter().filter(|member| member.id != self.forwarder.id);
+        for member in members.member(self.forwarder.id).into_iter().chain(others) {
+            let name = member.name.clone();
+            let response = if member.id == self.forwarder.id {
+                Some(local)
+            } else {
+                let response =
+                    Request::Version.send(Default::default(), self.forwarder.clone(), member.id, limit);
+                response.await.map(|response| Advertised::decode(&response.message.head))
+            };
+            let Some(Advertised { now, expected }) = response else {
+                if !self.forwarder.calls.peers().is_connected(member.id) {
+                    poll.unreachable = Some((name.clone(), UNREACHABLE_ADVICE));
                 }
-                None => poll.unresponsive.push(member.name.clone()),
+                poll.pending.push(name);
+                continue;
+            };
+            if expected <= current {
+                let advice = if now.newest > current { NEW_BINARY_ADVICE } else { OLD_BINARY_ADVICE };
+                return VersionPoll {
+                    allowed: current,
+                    blocker: Some((name, advice)),
+                    ..VersionPoll::default()
+                };
             }
-        }
-        if poll.allowed == current {
-            poll.blocker = last_asked.map(|member| member.name.clone());
+            poll.allowed = poll.allowed.min(expected);
+            poll.pending.extend((now.allowed < expected).then_some(name));
         }
         poll
     }
@@ -258,8 +303,8 @@ impl<M: StateMachine> Versions<M> {
 
     /// Returns the delay until the next attempt.
     async fn try_to_raise(&self, members: &Configuration, term: Term) -> Duration {
-        let VersionPoll { allowed: version, mut unresponsive, .. } =
-            self.poll(self.locally_allowed_version().await, members).await;
+        let poll = async || self.poll(self.local_versions().await, members, UNRESPONSIVE_AFTER).await;
+        let VersionPoll { allowed: version, mut pending, .. } = poll().await;
         if Some(version) <= application_version(members) {
             *lock(&self.obstacle) = None;
             return RAISE_INTERVAL;
@@ -268,24 +313,40 @@ impl<M: StateMachine> Versions<M> {
             self.block_upgrade(term, version, conflict);
             return RAISE_INTERVAL;
         }
+        let mut retry_delay = RAISE_INTERVAL / 5;
         // Compare states in the new format: if old commands modify a new field, the old format hides the divergence.
-        if unresponsive.is_empty() && self.comparison.is_enabled() {
-            let Some(round) = self.comparison.round(Some(version)).await else { return RAISE_INTERVAL };
+        if pending.is_empty() && self.comparison.is_enabled() {
+            // The round waits for slow members, so abandon it if one is removed or another leader takes over.
+            let mut observed = self.node.observe();
+            let is_outdated =
+                |now: &Observation| now.term != term || now.configuration.as_deref() != Some(members);
+            let round = tokio::select! {
+                round = self.comparison.round(Some(version)) => round,
+                _ = observed.wait_for(is_outdated) => None,
+            };
+            let Some(round) = round else { return RAISE_INTERVAL / 5 };
             if let Some(difference) = round.difference() {
                 self.block_upgrade(term, version, describe_divergence(&difference));
                 return self.comparison.delay_after(&round).max(RAISE_INTERVAL);
             }
-            unresponsive = round.missing();
+            // Leave time for other rounds, which cannot run during this one.
+            retry_delay = retry_delay.max(round.slowest());
+            // Ask again, because a member may have been rolled back during a long round.
+            let after = poll().await;
+            if after.allowed < version {
+                return RAISE_INTERVAL;
+            }
+            pending = if after.pending.is_empty() { round.missing() } else { after.pending };
         }
-        if !unresponsive.is_empty() {
+        if !pending.is_empty() {
             let obstacle = &mut *lock(&self.obstacle);
             let since = match obstacle {
                 Some((at, _, Obstacle::Diverged(_))) if *at == term => return RAISE_INTERVAL,
-                Some((at, _, Obstacle::Unresponsive { since, .. })) if *at == term => *since,
+                Some((at, _, Obstacle::Pending { since, .. })) if *at == term => *since,
                 _ => Instant::now(),
             };
-            *obstacle = Some((term, version, Obstacle::Unresponsive { members: unresponsive, since }));
-            return RAISE_INTERVAL / 5;
+            *obstacle = Some((term, version, Obstacle::Pending { members: pending, since }));
+            return retry_delay;
         }
         let ids = || members.members().iter().map(|member| member.id);
         let raise = |id| MemberChange::Upgrade { id, newest_version: VERSIONED_CLUSTER_VERSION };
@@ -301,26 +362,37 @@ impl<M: StateMachine> Versions<M> {
     }
 
     fn block_upgrade(&self, term: Term, version: u32, reason: String) {
-        let before = lock(&self.obstacle).replace((term, version, Obstacle::Diverged(reason)));
+        let report = format!("cannot upgrade to version {version}, because {reason}");
+        let before = lock(&self.obstacle).replace((term, version, Obstacle::Diverged(report.clone())));
         if !matches!(before, Some((_, _, Obstacle::Diverged(_)))) {
-            self.obstacle().iter().for_each(|text| tracing::error!("{text}"));
+            tracing::error!("{report}");
         }
     }
 
     /// Why this replica, as the leader, does not raise the version.
-    pub(super) fn obstacle(&self) -> Option<String> {
+    pub(super) fn obstacle(&self, status: &NodeStatus, members: &Configuration) -> Option<String> {
         let term = self.forwarder.observed.borrow().term;
-        match lock(&self.obstacle).as_ref().filter(|(at, ..)| *at == term)? {
-            (_, version, Obstacle::Unresponsive { members, since }) => (since.elapsed() >= UNRESPONSIVE_AFTER)
-                .then(|| {
-                    let members = members.join(", ");
-                    format!("the upgrade to version {version} is waiting for a response from {members}: start or remove \
-                         that member")
-                }),
-            (_, version, Obstacle::Diverged(reason)) => {
-                Some(format!("cannot upgrade to version {version}, because {reason}"))
-            }
+        let obstacle = lock(&self.obstacle);
+        let (version, pending, since) = match obstacle.as_ref().filter(|(at, ..)| *at == term)? {
+            (_, _, Obstacle::Diverged(report)) => return Some(report.clone()),
+            (_, version, Obstacle::Pending { members, since }) => (version, members, since),
+        };
+        // Only missed heartbeats show that a member is absent. A slow member still responds to them.
+        let silent = status.raft.peers.iter().filter(|peer| peer.silent_for >= UNRESPONSIVE_AFTER);
+        let absent: Vec<_> = silent.filter_map(|peer| Some(&*members.member(peer.id)?.name)).collect();
+        if !absent.is_empty() {
+            return Some(format!(
+                "the upgrade to version {version} is waiting for a response from {}: start or remove that member",
+                absent.join(", ")
+            ));
         }
+        (since.elapsed() >= SLOW_AFTER).then(|| {
+            format!(
+                "the upgrade to version {version} is delayed by {}, and continues by itself: that member is running, \
+                 but is busy or still catching up",
+                pending.join(", ")
+            )
+        })
     }
 
     /// Reads the version linearizably. Needs no round trip once the cluster is at this binary's version.
@@ -343,7 +415,7 @@ impl<M: StateMachine> Versions<M> {
     pub(super) async fn wait_for_required_upgrade(&self, version: u32, deadline: Instant) -> bool {
         let Err(blocker) = self.wait_for_upgrade(version, deadline).await else { return true };
         let before = self.refusal();
-        *lock(&self.refusal) = blocker.map(|member| Refusal { version, member, at: Instant::now() });
+        *lock(&self.refusal) = blocker.map(|blocker| Refusal { version, blocker, at: Instant::now() });
         if let Some(report) = self.refusal()
             && before.as_ref() != Some(&report)
         {
@@ -356,19 +428,18 @@ impl<M: StateMachine> Versions<M> {
     pub(super) fn refusal(&self) -> Option<String> {
         let current = self.supported.version_in(self.forwarder.observed.borrow().configuration.as_deref()?);
         let refusal = lock(&self.refusal);
-        let Refusal { version, member, at } = refusal.as_ref()?;
+        let Refusal { version, blocker: (member, advice), at } = refusal.as_ref()?;
         if *version != current || at.elapsed() >= REPORT_REFUSAL_FOR {
             return None;
         }
         Some(format!(
-            "a new command was refused because {member} keeps the cluster at version {version}. Run the new \
-             binary on that member without `hold_version`, and check what `problem()` reports there"
+            "a new command was refused because {member} keeps the cluster at version {version}. {advice}"
         ))
     }
 
-    /// Waits for an upgrade past `version`, as long as all members allow it. The error names the blocking member, if
-    /// known.
-    async fn wait_for_upgrade(&self, version: u32, deadline: Instant) -> Result<(), Option<String>> {
+    /// Waits for an upgrade past `version`, as long as all members are reachable and expect to allow it. The error
+    /// names the blocking member, if known.
+    async fn wait_for_upgrade(&self, version: u32, deadline: Instant) -> Result<(), Option<Blocker>> {
         if version >= self.supported.newest {
             return Err(None);
         }
@@ -377,9 +448,9 @@ impl<M: StateMachine> Versions<M> {
                 let Some(members) = self.node.observe().borrow().configuration.clone() else {
                     return Err(None);
                 };
-                let mut poll = self.poll(self.advertised().await.allowed, &members).await;
-                if poll.allowed <= version || !poll.unresponsive.is_empty() {
-                    return Err(poll.blocker.or(poll.unresponsive.pop()));
+                let poll = self.poll(self.advertised().await, &members, RESPONSE_TIMEOUT).await;
+                if poll.allowed <= version || poll.unreachable.is_some() {
+                    return Err(poll.blocker.or(poll.unreachable));
                 }
                 match self.wait_for_version(version + 1, Instant::now() + RAISE_INTERVAL).await {
                     Ok(_) => return Ok(()),
@@ -413,6 +484,18 @@ mod tests {
     use raft_core::configuration::{Member, MemberRole};
 
     use super::*;
+
+    #[test]
+    fn the_version_response_is_wire_compatible_with_earlier_releases() {
+        let now = SupportedVersions { newest: 3, allowed: 1 };
+        let head = postcard::to_stdvec(&Advertised { now, expected: 2 }).unwrap();
+        assert_eq!(postcard::from_bytes(&head), Ok((3_u32, 1_u32)));
+        let fields = |head: &[u8]| {
+            let Advertised { now, expected } = Advertised::decode(head);
+            [now.newest, now.allowed, expected]
+        };
+        assert_eq!([fields(&head), fields(&[3, 2]), fields(&[])], [[3, 1, 2], [3, 2, 2], [1, 1, 1]]);
+    }
 
     #[test]
     fn the_version_does_not_fall_when_a_recovery_drops_the_notes() {

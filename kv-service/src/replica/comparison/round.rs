@@ -56,7 +56,7 @@ impl Round {
         self.responses.keys().copied()
     }
 
-    pub(super) fn slowest(&self) -> Duration {
+    pub(in crate::replica) fn slowest(&self) -> Duration {
         self.responses.values().map(|response| response.took).max().unwrap_or_default()
     }
 

@@ -1,5 +1,7 @@
 //! Upgrades an application to a version with a new command, new fields and a new rule.
 
+mod under_load;
+
 use kv_service::replica::{
     Application, Consistency, Event, ExtraOptions, MemberError, OldVersion, Options, ProposeError, Replica,
     Simple, StartError,
