@@ -1,6 +1,8 @@
 //! The membership API: lists, adds, removes and replaces members. Any replica accepts a change and forwards it to the
 //! leader.
 
+pub(super) mod address;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -43,7 +45,8 @@ pub enum MemberError {
 }
 
 impl<M: StateMachine> Replica<M> {
-    /// Returns the current members. The result reflects every membership change completed before the call.
+    /// Returns the current members. The result reflects every membership change completed before the call. A
+    /// replica that restarts at another address keeps its name, and is listed at the new address soon afterwards.
     ///
     /// # Errors
     /// [`MemberError::Unavailable`]

@@ -39,6 +39,9 @@ pub(super) enum Request {
     Stuck,
     /// Like `ChangeMembers`, but adds the new member as a learner.
     ChangeLearner(Change),
+    /// Asks the leader to record a member's new address. A follower passes it on. The response says nothing about the
+    /// outcome. Releases before 0.1.8 respond with `Retry`.
+    Moved(NodeId, String),
 }
 
 impl Request {

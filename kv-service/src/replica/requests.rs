@@ -13,6 +13,7 @@ use serde::Serialize;
 use super::changes::MembershipChanger;
 use super::comparison::Comparison;
 use super::health::Health;
+use super::members::address::AddressRecorder;
 use super::protocol::{Change, Request, SupportedVersions, UPGRADE_MARK};
 use super::schemas::Schemas;
 use super::upgrade_snapshot::OldEntries;
@@ -25,6 +26,7 @@ pub(super) struct RequestHandler<M: StateMachine> {
     node: NodeHandle<M>,
     forwarder: Forwarder,
     admissions: Arc<Admissions>,
+    addresses: Arc<AddressRecorder<M>>,
     pub(super) changer: Arc<MembershipChanger<M>>,
     pub(super) versions: Arc<Versions<M>>,
     pub(super) comparison: Arc<Comparison<M>>,
@@ -40,6 +42,7 @@ impl<M: StateMachine> RequestHandler<M> {
         comparison: Comparison<M>,
         schemas: Arc<Schemas>,
         old_entries: Arc<OldEntries>,
+        addresses: Arc<AddressRecorder<M>>,
     ) -> Self {
         let comparison = Arc::new(comparison);
         let versions = Versions::new(
@@ -58,6 +61,7 @@ impl<M: StateMachine> RequestHandler<M> {
             node: node.clone(),
             forwarder: forwarder.clone(),
             admissions: Arc::default(),
+            addresses,
             changer: Arc::new(changer),
             versions: Arc::new(versions),
             comparison,
@@ -121,6 +125,10 @@ impl<M: StateMachine> Handler for RequestHandler<M> {
             }
             Some(Request::ChangeLearner(change)) => {
                 drop(tokio::spawn(this.change(change, MemberRole::Learner, responder)));
+            }
+            Some(Request::Moved(id, address)) => {
+                respond(responder, None::<()>);
+                drop(tokio::spawn(async move { this.addresses.record(id, address).await }));
             }
         }
         Submitted::done()

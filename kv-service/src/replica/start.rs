@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 
 use super::comparison::Comparison;
 use super::ending::{self, ExitWatcher};
+use super::members::address::AddressRecorder;
 use super::proof::{Replay, ReplayCheck};
 use super::proposals::Proposer;
 use super::protocol::SupportedVersions;
@@ -73,8 +74,21 @@ fn launch<M: StateMachine>(
 
     let Observers { replies, tags, old_entries, applied } = observers;
     let comparison = Comparison::new(node.clone(), forwarder.clone(), extra.compare_interval, replay_check);
-    let requests =
-        Arc::new(RequestHandler::new(&node, &forwarder, supported, comparison, schemas, old_entries));
+    let addresses = Arc::new(AddressRecorder {
+        node: node.clone(),
+        forwarder: forwarder.clone(),
+        connector: Arc::clone(&connector),
+        local: local.clone(),
+    });
+    let requests = Arc::new(RequestHandler::new(
+        &node,
+        &forwarder,
+        supported,
+        comparison,
+        schemas,
+        old_entries,
+        Arc::clone(&addresses),
+    ));
     let (wait_reason_tx, waiting) = watch::channel(None);
     let (exit_tags, wait_reason, observed) = (Arc::clone(&tags), waiting.clone(), node.observe());
     let stop_reason = move || wait_reason.borrow().clone().filter(|_| observed.borrow().cluster_id.is_some());
@@ -99,6 +113,7 @@ fn launch<M: StateMachine>(
     };
     let dir = replica.directory.path().to_owned();
     replica.tasks.spawn(disk_space::run(StdFs, dir, replica.node().clone(), log_reserve));
+    replica.tasks.spawn(addresses.run());
     replica.spawn_checks(replay, snapshot_version);
     replica.spawn_lifecycle_task(extra.create_at_once, wait_reason_tx);
     Ok(replica)

@@ -1,5 +1,7 @@
 //! Tests what an application sees when its replica fails or stops, on multi-threaded runtimes.
 
+mod moves;
+
 use std::sync::Arc;
 
 use kv_service::replica::{

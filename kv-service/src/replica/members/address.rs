@@ -1,0 +1,93 @@
+//! Records the address of a replica that has moved, so that `members()` lists it and every member can find it.
+//!
+//! Invariant (the leader checks): the leader records an address only if the member responds there, and no longer
+//! responds at its recorded address. A request is thus only a hint, which any member may repeat or pass on. Neither a
+//! stale request nor a copy of a running member can replace an address that works.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_core::configuration::{Configuration, MemberChange};
+use raft_core::node::NodeHandle;
+use raft_core::state_machine::StateMachine;
+use raft_core::types::NodeId;
+use raft_net::connector::Connector;
+use raft_net::{Dialer, Local};
+use tokio::time::{Instant, timeout};
+
+use crate::node::bootstrap::{GREETING_TIMEOUT, Introduction, MAX_GREETING_TIMEOUT};
+use crate::node::calls::forward::Forwarder;
+use crate::node::reconfiguration::change_members;
+use crate::replica::Address;
+use crate::replica::protocol::Request;
+
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+pub(in crate::replica) struct AddressRecorder<M: StateMachine> {
+    pub(in crate::replica) node: NodeHandle<M>,
+    pub(in crate::replica) forwarder: Forwarder,
+    pub(in crate::replica) connector: Arc<dyn Connector>,
+    pub(in crate::replica) local: Local,
+}
+
+impl<M: StateMachine> AddressRecorder<M> {
+    /// Announces this replica's address whenever the cluster may have recorded another, until the node stops.
+    pub(in crate::replica) async fn run(self: Arc<Self>) {
+        let Local { node_id: id, peer_address: address, .. } = &self.local;
+        let mut observed = self.node.observe();
+        while observed.has_changed().is_ok() {
+            let now = observed.borrow_and_update().clone();
+            let members = now.configuration.as_deref().map_or(&[][..], Configuration::members);
+            if now.leader.is_none() {
+                // A leader that has moved too cannot reach this replica, whose configuration may then be outdated.
+                for member in
+                    members.iter().filter(|member| self.forwarder.calls.peers().is_connected(member.id))
+                {
+                    self.send(member.id, *id, address.clone()).await;
+                }
+            } else if members.iter().any(|member| member.id == *id && member.peer_address != *address) {
+                self.record(*id, address.clone()).await;
+            }
+            _ = timeout(RETRY_DELAY, observed.changed()).await;
+        }
+    }
+
+    async fn send(&self, to: NodeId, id: NodeId, address: String) {
+        Request::Moved(id, address).query(self.forwarder.clone(), to, RETRY_DELAY).await;
+    }
+
+    /// Makes one attempt to record `address` for member `id`. A follower passes the request on to its leader.
+    pub(in crate::replica) async fn record(&self, id: NodeId, address: String) -> Option<()> {
+        let now = self.node.observe().borrow().clone();
+        if now.leader? != self.local.node_id {
+            self.send(now.leader?, id, address).await;
+            return None;
+        }
+        let old = now.configuration?.member(id)?.peer_address.clone();
+        let is_dialable = address.parse::<Address>().is_ok_and(|address| !address.is_unspecified());
+        (is_dialable && old != address).then_some(())?;
+        // Behind NAT, a leader may be unable to dial its own address.
+        let is_own = id == self.local.node_id && address == self.local.peer_address;
+        let is_there = is_own || self.responds_at(id, &address, MAX_GREETING_TIMEOUT).await;
+        (is_there && !self.responds_at(id, &old, GREETING_TIMEOUT).await).then_some(())?;
+        let plan = |members: &Configuration| {
+            let mut member =
+                members.member(id).filter(|member| member.peer_address == old).ok_or(())?.clone();
+            member.peer_address.clone_from(&address);
+            if member.client_address == old {
+                member.client_address.clone_from(&address);
+            }
+            Ok::<_, ()>((vec![MemberChange::Put(member)], Default::default()))
+        };
+        change_members(&self.node, None, Instant::now() + RETRY_DELAY, plan).await.ok()?;
+        tracing::info!(member = %id, from = old, to = address, "recorded a member's new address");
+        Some(())
+    }
+
+    async fn responds_at(&self, id: NodeId, address: &str, limit: Duration) -> bool {
+        let local = Local { cluster_id: self.node.observe().borrow().cluster_id, ..self.local.clone() };
+        let greeting = Dialer::new(&*self.connector, &local, limit).greet(address).await;
+        let peer = greeting.map(|greeting| Introduction::from_hello(&greeting.hello));
+        peer.is_ok_and(|peer| peer.id == id && peer.cluster_id == local.cluster_id)
+    }
+}
