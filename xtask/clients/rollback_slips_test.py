@@ -33,6 +33,7 @@ KNOWN_SLIPS = {
     "stale-exports": (3, "export:123 kvd:12 install:3"),
     "lost-exports": (3, "export:123 install:23 forget:1"),
     "all-moved": (3, "move:123 export:23"),
+    "two-moved": (3, "move:21 kvd:231"),
     "one-moved": (3, "move:2"),
     "mistaken-update": (3, "mistype:123"),
 }
@@ -108,11 +109,11 @@ class Rollback:
         kill(members)
 
     def move(self, members):
-        """Unless all members move, --initial-cluster stays outdated."""
+        """Members that move together get an updated --initial-cluster, which they need to find each other."""
         for member in members:
             url = f"https://{free_address()}"
             member.settings |= {PEER_URL: url, "ETCD_LISTEN_PEER_URLS": url}
-        if len(members) == len(self.members):
+        if len(members) > 1:
             for member in members:
                 member.settings["ETCD_INITIAL_CLUSTER"] = initial_cluster(self.members)
         self.serve(KVD, members)
