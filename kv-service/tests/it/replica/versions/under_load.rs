@@ -1,5 +1,6 @@
 //! Upgrades a cluster while commands arrive and its members are slow in various ways.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -23,6 +24,9 @@ const NEW_COMMAND: u64 = 2;
 struct Sum {
     #[serde(skip)]
     digest_time: Duration,
+    /// Added once, to the next digest.
+    #[serde(skip)]
+    extra_millis: Arc<AtomicU64>,
     /// Snapshots block while the value behind this pointer exists.
     #[serde(serialize_with = "wait_for_release", deserialize_with = "no_blocker")]
     blocker: Blocker,
@@ -61,7 +65,9 @@ impl Application for Sum {
     }
 
     fn state_digest(&self, _: u32) -> Option<u64> {
-        std::thread::sleep(self.digest_time);
+        std::thread::sleep(
+            self.digest_time + Duration::from_millis(self.extra_millis.swap(0, Ordering::Relaxed)),
+        );
         Some(self.sum)
     }
 }
@@ -83,7 +89,8 @@ async fn start_held(site: &TestSite, second: Sum) -> ([Node; 2], Node) {
     let first = Sum { digest_time: second.digest_time, ..Sum::default() };
     let replicas = [start(site, 0, first, |_| {}).await, start(site, 1, second, |_| {}).await];
     let holder = start(site, 2, Sum::default(), |extra| extra.hold_version = Some(1)).await;
-    holder.execute(&1).await.expect("the cluster serves");
+    // A replica's first command waits for a pending upgrade, so send it while none is pending.
+    replicas[0].execute(&1).await.expect("the cluster serves");
     let members = holder.members().await.expect("the cluster serves");
     let first = members.iter().find(|member| member.name == site.addresses[0]).map(|member| member.id);
     eventually("the first replica leads", async || {
@@ -120,30 +127,67 @@ async fn wait_for_upgrade(replica: &Node) {
     eventually("version 2", async || (replica.version().await == Ok(2)).then_some(())).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upgrade_finishes_while_slow_rounds_of_other_members_overlap() {
+/// Upgrades while both members keep starting rounds, and one digest takes `extra_millis` longer than the rest.
+async fn upgrade_during_other_rounds(extra_millis: u64) {
     let site = TestSite::new(3);
     let slow = Sum { digest_time: Duration::from_millis(100), ..Sum::default() };
-    let (replicas, holder) = start_held(&site, slow).await;
+    let (replicas, holder) = start_held(&site, slow.clone()).await;
     let compare = async |caller: usize| {
         loop {
-            _ = replicas[caller % 2].compared().await;
+            _ = replicas[(caller + 1) % 2].compared().await;
         }
     };
     let upgrade = async {
-        let third = release(&site, holder).await;
+        slow.extra_millis.store(extra_millis, Ordering::Relaxed);
+        eventually("the slowest digest starts", async || {
+            (slow.extra_millis.load(Ordering::Relaxed) == 0).then_some(())
+        })
+        .await;
+        replicas[0].remove_member(&site.addresses[2]).await.expect("the holder leaves");
         wait_for_upgrade(&replicas[0]).await;
-        third
     };
     under_load(&replicas[0], async {
-        let third = tokio::select! {
-            third = upgrade => third,
+        tokio::select! {
+            () = upgrade => drop(holder),
             _ = join_all((0..4).map(compare)) => unreachable!("the callers never stop"),
-        };
-        let results = join_all([&replicas[0], &replicas[1], &third].map(Node::compared)).await;
-        assert_eq!(results, [Ok(()), Ok(()), Ok(())], "each of several concurrent callers gets its turn");
+        }
+        let results = join_all(replicas.iter().map(Node::compared)).await;
+        assert_eq!(results, [Ok(()), Ok(())], "each of several concurrent callers gets its turn");
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upgrade_finishes_while_slow_rounds_of_other_members_overlap() {
+    upgrade_during_other_rounds(100).await;
+}
+
+/// The digest outlasts a member's wait for an entry. How the rounds then interleave varies, so this runs three clusters.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn an_upgrade_finishes_after_one_very_late_digest() {
+    join_all([2200; 3].map(upgrade_during_other_rounds)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn an_upgrade_finishes_although_a_member_keeps_lagging_by_seconds() {
+    let site = TestSite::new(3);
+    let (replicas, holder) = start_held(&site, Sum::default()).await;
+    let lag = async {
+        loop {
+            let long_read = |_: &_| std::thread::sleep(Duration::from_secs(3));
+            replicas[1].read_state_in_background(Consistency::Serializable, long_read).await.unwrap();
+        }
+    };
+    let upgrade = async {
+        let _third = release(&site, holder).await;
+        assert_eq!(replicas[0].execute(&NEW_COMMAND).await, Ok(()));
+    };
+    tokio::select! {
+        () = under_load(&replicas[0], upgrade) => {}
+        () = lag => {}
+    }
 }
 
 /// Forwards connections to `to`, and holds back the bytes in that direction by the current `delay`.
