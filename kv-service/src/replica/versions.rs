@@ -137,7 +137,8 @@ type Blocker = (String, &'static str);
 
 const OLD_BINARY_ADVICE: &str =
     "Run the new binary on that member without `hold_version`, and check what `problem()` reports there";
-const NEW_BINARY_ADVICE: &str = "That member already has the new binary: check whether it sets `hold_version`, and what `problem()` reports there";
+const NEW_BINARY_ADVICE: &str = "That member already has the new binary: check whether it sets \
+    `hold_version`, and what `problem()` reports there";
 const UNREACHABLE_ADVICE: &str = "That member is unreachable: check that it is running";
 
 /// Records that a command was refused because `blocker` keeps the cluster at `version`.

@@ -162,7 +162,7 @@ async fn an_upgrade_finishes_while_slow_rounds_of_other_members_overlap() {
     upgrade_during_other_rounds(100).await;
 }
 
-/// The digest outlasts a member's wait for an entry. How the rounds then interleave varies, so this runs three clusters.
+/// The digest outlasts a member's wait for an entry. The rounds interleave at random, so this runs three clusters.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn an_upgrade_finishes_after_one_very_late_digest() {
