@@ -5,7 +5,7 @@
 
 use std::error::Error;
 
-use kv_service::replica::{Application, Options, Replica};
+use kv_service::replica::{Application, Options, Replica, ReplicaBuilder};
 use serde::{Deserialize, Serialize};
 use {Command::*, Machine::*};
 
@@ -56,7 +56,7 @@ async fn story() -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
     let mut replicas = Vec::new();
     for options in Options::on_loopback(dir.path(), 3)? {
-        replicas.push(Replica::start(options, Pair::default()).await?);
+        replicas.push(ReplicaBuilder::new(options).start(Pair::default()).await?);
     }
     // Moves the leader to the end.
     while !replicas[2].is_leader().await? {

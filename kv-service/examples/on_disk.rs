@@ -11,7 +11,7 @@ use std::path::Path;
 
 use kv_service::replica::Consistency::Linearizable;
 use kv_service::replica::{
-    ApplyError, Batch, DatabaseView, DiskApplication, DiskReplica, EntryId, ExtraOptions, LogIndex, Options,
+    ApplyError, Batch, DatabaseView, DiskApplication, EntryId, LogIndex, Options, ReplicaBuilder,
     SnapshotReader, Term,
 };
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
@@ -120,7 +120,7 @@ async fn main() -> Result<(), ApplyError> {
     options.snapshots.every_bytes = 256 << 10;
     options.snapshots.alignment = 16;
     options.raft.retained_entries = 64;
-    let started = DiskReplica::start(options, ExtraOptions::default(), texts).await;
+    let started = ReplicaBuilder::new(options).start_on_disk(texts).await;
     let replica = started.map_err(|error| error.to_string())?;
     let (typed, mut lines) = tokio::sync::mpsc::channel(1);
     std::thread::spawn(move || {

@@ -1,7 +1,7 @@
 //! Replicates a counter over TCP. For simplicity, all three replicas run in this process.
 //! Run it with `cargo run -p kv-service --example replicated_counter`
 
-use kv_service::replica::{Application, Consistency, Options, Replica};
+use kv_service::replica::{Application, Consistency, Options, ReplicaBuilder};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -22,7 +22,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
     let mut replicas = Vec::new();
     for options in Options::on_loopback(dir.path(), 3)? {
-        replicas.push(Replica::start(options, Counter::default()).await?);
+        replicas.push(ReplicaBuilder::new(options).start(Counter::default()).await?);
     }
 
     let mut sum = 0;

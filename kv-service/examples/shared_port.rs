@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use kv_service::replica::{
-    Accepted, Application, BoxStream, Connector, Consistency, ExtraOptions, Listener, LogIndex, Options,
-    Replica, Simple,
+    Accepted, Application, BoxStream, Connector, Consistency, Listener, LogIndex, Options, Replica,
+    ReplicaBuilder, Simple,
 };
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -82,11 +82,11 @@ impl Group {
         options.snapshots.every_bytes = 1024;
         options.snapshots.alignment = 1;
         options.raft.retained_entries = 0;
-        let mut extra = ExtraOptions::default().with_connector(Dial { group });
-        // Each group preallocates two log segments, of 64 MiB by default.
-        extra.log.segment_bytes = 1 << 20;
         let (peers, passed) = mpsc::channel(16);
-        let node = Replica::start_on(Passed(passed), options, extra, Simple(Counter::default())).await?;
+        let mut builder = ReplicaBuilder::new(options).listener(Passed(passed)).connector(Dial { group });
+        // Each group preallocates two log segments, of 64 MiB by default.
+        builder.extra.log.segment_bytes = 1 << 20;
+        let node = builder.start(Counter::default()).await?;
         Ok(Self { node: Arc::new(node), peers })
     }
 }

@@ -1,5 +1,6 @@
 //! [`replica`]: crate::replica
 //! [`Application`]: crate::replica::Application
+//! [The guide]: crate::replica::guide
 #![cfg_attr(feature = "server", doc = "[`embedded`]: crate::embedded")]
 #![cfg_attr(feature = "server", doc = "[`daemon`]: crate::daemon")]
 #![cfg_attr(feature = "server", doc = "[`config`]: crate::config")]

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kv_service::replica::{ApplyError, DiskReplica, ExtraOptions, Options, TlsFiles};
+use kv_service::replica::{ApplyError, DiskReplica, Options, ReplicaBuilder, TlsFiles};
 use notes::Notes;
 use rules::Command;
 use tokio::task::JoinSet;
@@ -52,15 +52,14 @@ async fn replicated(replicas: &[Arc<DiskReplica<Notes>>], round: usize) -> f64 {
 
 #[tokio::main]
 async fn main() -> Result<(), ApplyError> {
-    let mut extra = ExtraOptions::default();
     let identity = Some(("certs/notes.pem".into(), "certs/notes-key.pem".into()));
-    extra.tls = Some(TlsFiles { authority: "certs/ca.pem".into(), identity });
+    let tls = TlsFiles { authority: "certs/ca.pem".into(), identity };
     let mut replicas = Vec::new();
     for mut options in Options::on_loopback("bench", 3)? {
         std::fs::create_dir_all(&options.dir)?;
         let notes = Notes::open(&options.dir)?;
         options.dir.push("raft");
-        replicas.push(Arc::new(DiskReplica::start(options, extra.clone(), notes).await?));
+        replicas.push(Arc::new(ReplicaBuilder::new(options).tls(tls.clone()).start_on_disk(notes).await?));
     }
     replicas[0].is_leader().await?;
     let alone = Notes::open(Path::new("bench"))?;

@@ -5,15 +5,17 @@ mod file;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use raft_core::configuration::{Member, MemberRole};
 use raft_core::error::ReadError;
 use raft_core::node::Consistency;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{EntryId, Term};
+use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::versions::{self, FIRST_CLUSTER_VERSION, VERSIONED_CLUSTER_VERSION};
-use super::{ExtraOptions, Options, Replica, recovery, run_blocking, schemas};
+use super::{ExtraOptions, Options, Replica, join_blocking, recovery, schemas};
 use crate::node::data_dir::populate::{PopulateError, populate, write_single_node_cluster};
 use file::Head;
 
@@ -67,7 +69,8 @@ impl<M: StateMachine> Replica<M> {
     /// [`BackupError`]. If this replica's state is suspected to be wrong, overwriting an existing file is an error.
     pub async fn save_backup(&self, path: impl AsRef<Path>) -> Result<Backup, BackupError> {
         self.proposer.read(Consistency::Linearizable, |_, _| ()).await.map_err(BackupError::Unavailable)?;
-        self.comparison.replay_check.wait_checked().await;
+        let checked = self.comparison.replay_check.wait_checked();
+        self.exit.unless_stopped(checked).await.map_err(BackupError::Unavailable)?;
         if let Some(problem) = self.state_problem() {
             if path.as_ref().exists() {
                 return Err(BackupError::Refused(format!(
@@ -79,21 +82,27 @@ impl<M: StateMachine> Replica<M> {
         }
         let observed = self.node().observe();
         let supported = self.versions.supported;
-        let freeze = move |state: &M, last| {
-            let members = observed.borrow().configuration.clone()?;
-            Some((Backup { last, version: supported.version_in(&members) }, state.freeze_for(&members)))
-        };
-        let frozen = self.node().read_in_background(Default::default(), freeze).await;
-        let (backup, view) =
-            frozen.and_then(|frozen| frozen.ok_or(ReadError::StateLost)).map_err(BackupError::Unavailable)?;
-        let shapes = self.schemas.local_shapes_for([backup.version]);
-        let head = Head { last: backup.last, version: backup.version, shapes };
+        let schemas = Arc::clone(&self.schemas);
+        let in_use = self.resources.in_use.clone();
         let path = path.as_ref().to_owned();
-        blocking(move || {
-            file::write(&path, &head, view).map_err(|source| BackupError::File { path, source })
-        })
-        .await?;
-        Ok(backup)
+        // The view may keep a database open, so a stop waits for it. It goes straight to its thread, because the stop
+        // must not depend on whether the caller polls this future.
+        let begin = move |state: &M, last| {
+            let members = observed.borrow().configuration.clone()?;
+            let version = supported.version_in(&members);
+            let head = Head { last, version, shapes: schemas.local_shapes_for([version]) };
+            let view = state.freeze_for(&members);
+            let in_use = in_use.subscribe();
+            Some(spawn_blocking(move || {
+                let _in_use = in_use;
+                file::write(&path, &head, view).map_err(|source| BackupError::File { path, source })?;
+                Ok(Backup { last, version })
+            }))
+        };
+        let begun = self.node().read_in_background(Default::default(), begin).await;
+        let writing =
+            begun.and_then(|begun| begun.ok_or(ReadError::StateLost)).map_err(BackupError::Unavailable)?;
+        join(writing).await
     }
 }
 
@@ -129,7 +138,7 @@ pub async fn restore_backup(
     let path = path.as_ref().to_owned();
     let Options { dir, name, .. } = options.clone();
     let log = extra.log;
-    blocking(move || {
+    join(spawn_blocking(move || {
         let (Head { last, version, shapes }, state) =
             file::read(&path).map_err(|source| BackupError::File { path, source })?;
         let newest_version = if version > 1 { VERSIONED_CLUSTER_VERSION } else { FIRST_CLUSTER_VERSION };
@@ -154,12 +163,10 @@ pub async fn restore_backup(
             )
         })?;
         Ok(Backup { last, version })
-    })
+    }))
     .await
 }
 
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
-) -> Result<T, BackupError> {
-    run_blocking(work).await.map_err(|_cancelled| BackupError::Unavailable(ReadError::Stopped))?
+async fn join(work: JoinHandle<Result<Backup, BackupError>>) -> Result<Backup, BackupError> {
+    join_blocking(work).await.map_err(|_cancelled| BackupError::Unavailable(ReadError::Stopped))?
 }

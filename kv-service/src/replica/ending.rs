@@ -1,23 +1,26 @@
 //! Watches the replica's Raft task: records why it exited, and waits until the port and data directory are released.
 
 use std::any::Any;
-use std::io;
+use std::panic::resume_unwind;
 use std::path::Path;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use std::{io, mem};
 
 use async_trait::async_trait;
-use raft_core::error::Halt;
+use raft_core::error::{Halt, ReadError};
 use raft_core::fs::LOCK_FILE;
 use raft_core::node::NodeTask;
 use raft_core::types::LogIndex;
 use raft_net::connector::{Accepted, Listener};
 use tokio::sync::{oneshot, watch};
-use tokio::task::{AbortHandle, JoinError, JoinHandle};
+use tokio::task::{AbortHandle, JoinError};
 use tokio::time::sleep;
 
+use super::lock;
 use crate::node::data_dir::{SNAPSHOTS, is_locked};
 
-/// Why a replica has stopped by itself. See [`Replica::stopped`](super::Replica::stopped).
+/// Why a replica has stopped. See [`Replica::stopped`](super::Replica::stopped).
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("the replica has stopped: {reason}")]
 #[non_exhaustive]
@@ -33,39 +36,41 @@ pub(super) fn panic_message(panic: &(dyn Any + Send)) -> &str {
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")
 }
 
+#[derive(Clone)]
 pub(super) struct ExitWatcher {
     node: AbortHandle,
-    watcher: JoinHandle<Result<Result<(), Halt>, Box<dyn Any + Send>>>,
     stopped: watch::Receiver<Option<Stopped>>,
-    port_closed: oneshot::Receiver<()>,
+    /// The panic that ended the node's task. Set before `stopped`.
+    panic: Arc<Mutex<Option<Box<dyn Any + Send>>>>,
 }
 
 impl ExitWatcher {
     /// `applied` returns the last applied index. `shutdown_reason` returns the reason if the replica initiated its own shutdown.
     pub(super) fn watch(
         task: NodeTask,
-        port_closed: oneshot::Receiver<()>,
         applied: impl FnOnce() -> LogIndex + Send + 'static,
         shutdown_reason: impl FnOnce() -> Option<String> + Send + 'static,
     ) -> Self {
         let (node, (sender, stopped)) = (task.abort_handle(), watch::channel(None));
-        let watcher = tokio::spawn(async move {
+        let watcher = Self { node, stopped, panic: Arc::default() };
+        let stored_panic = Arc::clone(&watcher.panic);
+        tokio::spawn(async move {
             let (result, panic) = match task.await.map_err(JoinError::try_into_panic) {
                 Ok(result) => (result, None),
                 Err(Ok(panic)) => (Ok(()), Some(panic)),
-                Err(Err(_dropped)) => return Ok(Ok(())),
+                Err(Err(_dropped)) => return,
             };
-            let halt = result.clone().err();
+            let halt = result.err();
             let panic_reason = panic
                 .as_deref()
                 .map(|panic| format!("a panic after entry {}: {}", applied(), panic_message(panic)));
             let reason = halt.as_ref().map(Halt::to_string).or(panic_reason).or_else(shutdown_reason);
             reason.iter().for_each(|reason| tracing::error!("the replica has stopped: {reason}"));
             let reason = reason.unwrap_or_else(|| "the application shut the node down".to_owned());
+            *lock(&stored_panic) = panic;
             sender.send_replace(Some(Stopped { reason, halt }));
-            panic.map_or(Ok(result), Err)
         });
-        Self { node, watcher, stopped, port_closed }
+        watcher
     }
 
     pub(super) fn kill(&self) {
@@ -82,14 +87,36 @@ impl ExitWatcher {
         stopped.unwrap_or_else(|| Stopped { reason: "the Tokio runtime shut down".to_owned(), halt: None })
     }
 
-    /// Waits for the node to exit, and for the transport to release the port and the snapshots in `dir`.
-    pub(super) async fn finish(&mut self, dir: &Path) -> Result<(), Halt> {
-        let result = (&mut self.watcher).await;
-        _ = (&mut self.port_closed).await;
-        while is_locked(&dir.join(SNAPSHOTS).join(LOCK_FILE)).unwrap_or(false) {
-            sleep(Duration::from_millis(1)).await;
+    /// Runs `work`, unless the node exits first.
+    pub(super) async fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Result<T, ReadError> {
+        tokio::select! {
+            biased;
+            done = work => Ok(done),
+            _ = self.stopped() => Err(ReadError::Stopped),
         }
-        result.unwrap_or(Ok(Ok(()))).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    }
+
+    /// Waits for the node to exit, and returns whether it neither halted nor panicked.
+    pub(super) async fn is_clean(&self) -> bool {
+        self.stopped().await.halt.is_none() && lock(&self.panic).is_none()
+    }
+
+    /// Waits for the node to exit, and propagates its panic. Only the first caller gets the panic's payload, and later
+    /// callers get its message.
+    pub(super) async fn result(&self) -> Result<(), Halt> {
+        let halt = self.stopped().await.halt;
+        if let Some(panic) = &mut *lock(&self.panic) {
+            let message = Box::new(panic_message(&**panic).to_owned());
+            resume_unwind(mem::replace(panic, message));
+        }
+        halt.map_or(Ok(()), Err)
+    }
+}
+
+/// Waits until the transport has released the snapshots in the data directory `dir`.
+pub(super) async fn wait_for_snapshot_store(dir: &Path) {
+    while is_locked(&dir.join(SNAPSHOTS).join(LOCK_FILE)).unwrap_or(false) {
+        sleep(Duration::from_millis(1)).await;
     }
 }
 

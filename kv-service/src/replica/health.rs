@@ -241,7 +241,8 @@ impl<M: StateMachine> Replica<M> {
     pub async fn compared(&self) -> Result<(), CompareError> {
         let deadline = self.proposer.deadline();
         self.proposer.read(Consistency::Linearizable, |_, _| ()).await.map_err(CompareError::Unavailable)?;
-        self.comparison.replay_check.wait_checked().await;
+        let checked = self.comparison.replay_check.wait_checked();
+        self.exit.unless_stopped(checked).await.map_err(CompareError::Unavailable)?;
         _ = timeout_at(deadline, self.schemas.wait_exchanged()).await;
         loop {
             let round =

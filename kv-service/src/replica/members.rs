@@ -15,8 +15,7 @@ use raft_net::{Dialer, Local};
 use tokio::time::{Instant, timeout_at};
 
 use super::protocol::{Change, NewMember, Request, SupportedVersions};
-use super::versions;
-use super::{Address, Replica};
+use super::{Address, Replica, deadline, versions};
 use crate::node::bootstrap::{GREETING_TIMEOUT, Introduction, MAX_GREETING_TIMEOUT};
 use crate::node::calls::forward::{Forwarded, Repeat};
 use crate::node::calls::{Message, Verdict, call_once};
@@ -111,16 +110,12 @@ impl<M: StateMachine> Replica<M> {
         address: &str,
         target_role: MemberRole,
     ) -> Result<(), MemberError> {
-        let mut new = self.identify_new_member(address).await?;
-        // Reread the configuration: the version may have been raised while the new replica was starting.
-        let current = self.configuration().await?;
-        if versions::application_version(&current) != Some(1) {
-            self.check_version(address, &current).await?;
-            // The peer handshake never reports a cluster version above 3. The check above has shown that the new
-            // replica supports the cluster's current version, so record that version instead.
-            new.newest_version = current.cluster_version();
-        }
-        self.check_types(address, &current).await?;
+        let examined = self.exit.unless_stopped(deadline::limit(self.examine_new_member(address))).await;
+        let Some(examined) = examined.map_err(MemberError::Unavailable)? else {
+            let reason = format!("no replica answers at {address} in time; start the new replica first");
+            return Err(MemberError::Refused(reason));
+        };
+        let (new, current) = examined?;
         let (id, name) = (new.id, new.name.clone());
         if members.member_named(&name).is_some_and(|member| member.id != id && Some(member.id) != old) {
             let reason = format!(
@@ -151,6 +146,24 @@ impl<M: StateMachine> Replica<M> {
                 Ok(Ok(_))
             );
         is_voter.then_some(()).ok_or(MemberError::CatchingUp(name))
+    }
+
+    /// Checks that the replica at `address` can join. Returns it, and the configuration that it was checked against.
+    async fn examine_new_member(
+        &self,
+        address: &str,
+    ) -> Result<(NewMember, Arc<Configuration>), MemberError> {
+        let mut new = self.identify_new_member(address).await?;
+        // Reread the configuration: the version may have been raised while the new replica was starting.
+        let current = self.configuration().await?;
+        if versions::application_version(&current) != Some(1) {
+            self.check_version(address, &current).await?;
+            // The peer handshake never reports a cluster version above 3. The check above has shown that the new
+            // replica supports the cluster's current version, so record that version instead.
+            new.newest_version = current.cluster_version();
+        }
+        self.check_types(address, &current).await?;
+        Ok((new, current))
     }
 
     /// Sends a request to a replica that is not a member yet. Earlier releases of this crate send an empty response.
@@ -228,7 +241,7 @@ impl<M: StateMachine> Replica<M> {
         let (forwarder, deadline) = (&self.proposer.forwarder, self.proposer.deadline());
         let request = match target_role {
             MemberRole::Learner => {
-                self.check_leader_supports_learners().await?;
+                timeout_at(deadline, self.check_leader_supports_learners()).await.unwrap_or(Ok(()))?;
                 Request::ChangeLearner(change.clone())
             }
             _ => Request::ChangeMembers(change.clone()),

@@ -1,12 +1,13 @@
 //! Runs a replica of any state machine. The replica opens a data directory, connects to the other
 //! replicas, and creates a cluster with them.
 //!
-//! `kvd` is essentially a replica plus a client-facing server. For your own application, implement [`Application`], or
-//! [`DiskApplication`] if its state is in a database. This module requires no Cargo features. See `docs/library.md` for a
-//! guide.
+//! Implement [`Application`], or [`DiskApplication`] if the state is in a database, and start it with a [`ReplicaBuilder`].
+//! The [`guide`] builds, tests and upgrades a complete program. This module requires no Cargo features.
 //!
-//! ```no_run
-//! use kv_service::replica::{Application, Options, Replica};
+//! This example runs three replicas in one process. In production, each machine runs one, with [`Options::new`].
+//!
+//! ```
+//! use kv_service::replica::{Application, Options, ReplicaBuilder};
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Clone, Default, Serialize, Deserialize)]
@@ -22,25 +23,38 @@
 //!     }
 //! }
 //!
-//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let replicas = ["10.0.0.1:7200", "10.0.0.2:7200", "10.0.0.3:7200"];
-//! let options = Options::new("/var/lib/counter", "10.0.0.1:7200".parse()?, replicas);
-//! let replica = Replica::start(options, Counter::default()).await?;
-//! let sum = replica.execute(&5).await?;
-//! # Ok(())
-//! # }
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let dir = std::env::temp_dir().join(format!("counter-{}", std::process::id()));
+//!     let mut replicas = Vec::new();
+//!     for options in Options::on_loopback(&dir, 3)? {
+//!         replicas.push(ReplicaBuilder::new(options).start(Counter::default()).await?);
+//!     }
+//!     assert_eq!(replicas[0].execute(&5).await?, 5);
+//!     assert_eq!(replicas[1].execute(&2).await?, 7);
+//!     for replica in replicas {
+//!         replica.stop().await?;
+//!     }
+//!     Ok(std::fs::remove_dir_all(dir)?)
+//! }
 //! ```
 
 mod application;
 mod backup;
+mod builder;
 mod changes;
 mod commands;
 mod comparison;
+mod compat;
+mod deadline;
 mod digest;
 mod disk;
 mod encoding;
 mod ending;
 mod fingerprint;
+// The guide's code blocks are parts of programs, which `cargo xtask test library` builds. They are not doctests.
+#[cfg(all(doc, not(doctest)))]
+pub mod guide;
 mod health;
 mod members;
 mod old_version;
@@ -60,6 +74,7 @@ pub mod simulation;
 mod start;
 mod state_copy;
 mod state_stream;
+mod stop;
 mod streams;
 mod upgrade_snapshot;
 mod versions;
@@ -73,14 +88,16 @@ use raft_net::{Local, Statistics};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{broadcast, watch};
-use tokio::task::{JoinError, JoinSet, spawn_blocking};
+use tokio::task::{JoinError, JoinHandle, spawn_blocking};
 
 pub use crate::node::StartError;
 pub use crate::node::address::{Address, AddressError};
 pub use crate::node::data_dir::FolderError;
 pub use application::{Application, Simple};
 pub use backup::{Backup, BackupError, restore_backup};
+pub use builder::ReplicaBuilder;
 pub use commands::OldCommands;
+pub use deadline::with_call_timeout;
 pub use digest::digest_of;
 #[cfg(any(test, feature = "testing"))]
 pub use disk::conformance;
@@ -105,8 +122,6 @@ pub use raft_net::tls::TlsFiles;
 pub use recovery::{RecoverError, Survivor};
 pub use streams::{Event, Events, Leaders, Leadership};
 
-use crate::node::data_dir::DataDirectory;
-use crate::node::{calls, peer_records, wiring};
 use changes::MembershipChanger;
 use commands::Codec;
 use comparison::Comparison;
@@ -114,12 +129,14 @@ use ending::ExitWatcher;
 use health::Health;
 use proposals::Proposer;
 use schemas::Schemas;
+use stop::Resources;
 use versions::Versions;
 
-/// A running replica. Its methods take `&self`, so tasks can share it in an `Arc`.
+/// A running replica, started by a [`ReplicaBuilder`]. Tasks can share it in an `Arc`. Calls wait for up to
+/// [`ExtraOptions::timeout`], unless they run in [`with_call_timeout`].
 ///
 /// Dropping it stops the replica abruptly, as if the process were killed, but loses no acknowledged commands. Call
-/// [`stop`](Self::stop) before you start another replica in the same directory.
+/// [`stop`](Self::stop) or [`stop_shared`](Self::stop_shared) before you start another replica in the same directory.
 pub struct Replica<M: StateMachine> {
     proposer: Proposer<M>,
     exit: ExitWatcher,
@@ -135,11 +152,8 @@ pub struct Replica<M: StateMachine> {
     wait_reason: watch::Receiver<Option<String>>,
     log_stats: Arc<LogStats>,
     traffic: Arc<Statistics>,
-    rpc_server: calls::Server,
-    /// Background tasks for cluster bootstrap, disk checks and state comparison. Aborted on drop.
-    tasks: JoinSet<()>,
     /// Holds the data directory lock. Declared last so that it is dropped last.
-    directory: Arc<DataDirectory>,
+    resources: Resources,
 }
 
 /// A replica's metrics since startup. `kvd` builds its `/metrics` page from the same values.
@@ -155,16 +169,6 @@ pub struct Metrics<'a> {
 }
 
 impl<A: Application> Replica<Simple<A>> {
-    /// Starts a replica. `application` is the state before the first command, and must be the same on all
-    /// replicas. Returns before the cluster has a leader.
-    ///
-    /// # Errors
-    /// [`StartError`] if the directory or the address cannot be used, or if the application's types would
-    /// misread the data. A failed start can create or repair the directory, but changes nothing else in it.
-    pub async fn start(options: Options, application: A) -> Result<Self, StartError> {
-        Self::start_with(options, Simple(application)).await
-    }
-
     /// Replicates a command and returns its reply once this replica has applied it. Works on any replica, retries across
     /// leader changes, and applies the command at most once.
     ///
@@ -208,43 +212,6 @@ impl<A: Application> Replica<Simple<A>> {
 }
 
 impl<M: StateMachine> Replica<M> {
-    /// Starts a replica of a [`StateMachine`]. Unlike an [`Application`], a [`StateMachine`]
-    /// applies commands in batches.
-    ///
-    /// # Errors
-    /// The errors of [`start`](Self::start).
-    pub async fn start_with(options: Options, state_machine: M) -> Result<Self, StartError> {
-        Self::start_with_extra(options, ExtraOptions::default(), state_machine).await
-    }
-
-    /// Like [`start_with`](Self::start_with), with further options. Pass an [`Application`] as
-    /// `Simple(application)`.
-    ///
-    /// # Errors
-    /// As for [`start`](Self::start). Also fails if the TLS certificates cannot be used.
-    pub async fn start_with_extra(
-        options: Options,
-        extra: ExtraOptions,
-        state_machine: M,
-    ) -> Result<Self, StartError> {
-        start::start(options, extra, None, state_machine, |_, _| Ok(())).await
-    }
-
-    /// Like [`start_with_extra`](Self::start_with_extra), but shares the application's port instead of binding one. The
-    /// replica accepts peer connections from `listener`, and dials peers through [`ExtraOptions::with_connector`].
-    /// Without TLS, the application must control who may connect. The listener is dropped when the replica stops.
-    ///
-    /// # Errors
-    /// The errors of [`start_with_extra`](Self::start_with_extra).
-    pub async fn start_on(
-        listener: impl Listener,
-        options: Options,
-        extra: ExtraOptions,
-        state_machine: M,
-    ) -> Result<Self, StartError> {
-        start::start(options, extra, Some(Box::new(listener)), state_machine, |_, _| Ok(())).await
-    }
-
     /// Encodes a command for the cluster's current application version, and proposes it.
     async fn execute_with<C: Serialize + DeserializeOwned>(
         &self,
@@ -326,8 +293,8 @@ impl<M: StateMachine> Replica<M> {
         self.versions.current(&self.proposer, self.proposer.deadline()).await
     }
 
-    /// Waits until the replica has stopped by itself, for example after a disk failure or a panic in `apply`. The
-    /// replica then serves nothing, so the process should exit. The reason is also logged.
+    /// Waits until the replica has stopped, for example after a disk failure, a panic in `apply` or
+    /// [`stop_shared`](Self::stop_shared). The replica then serves nothing, so the process should exit. A failure is also logged.
     pub async fn stopped(&self) -> Stopped {
         self.exit.stopped().await
     }
@@ -346,28 +313,6 @@ impl<M: StateMachine> Replica<M> {
     pub const fn node(&self) -> &NodeHandle<M> {
         &self.proposer.node
     }
-
-    /// Stops the replica, and releases its port and directory before returning. A leader transfers leadership first, so
-    /// that the cluster need not wait for an election timeout.
-    ///
-    /// # Errors
-    /// [`Halt`] if the replica had already halted, either to preserve Raft safety or because the [`Application`]
-    /// panicked.
-    ///
-    /// # Panics
-    /// If the node's task panicked, for example in a [`StateMachine`].
-    pub async fn stop(mut self) -> Result<(), Halt> {
-        self.comparison.before_stop().await;
-        wiring::transfer_leadership(self.node(), self.proposer.forwarder.election_timeout).await;
-        self.rpc_server.close().await;
-        self.node().shutdown().await;
-        self.tasks.shutdown().await;
-        self.comparison.finish().await;
-        self.schemas.close().await;
-        self.exit.finish(self.directory.path()).await?;
-        peer_records::record_clean_stop(&self.directory.side_files()).await;
-        Ok(())
-    }
 }
 
 impl<M: StateMachine> Drop for Replica<M> {
@@ -378,7 +323,11 @@ impl<M: StateMachine> Drop for Replica<M> {
 
 /// Runs `work` on a blocking thread, and propagates its panic. Fails only if the runtime is shutting down.
 async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, JoinError> {
-    spawn_blocking(work).await.map_err(|error| match error.try_into_panic() {
+    join_blocking(spawn_blocking(work)).await
+}
+
+async fn join_blocking<T>(task: JoinHandle<T>) -> Result<T, JoinError> {
+    task.await.map_err(|error| match error.try_into_panic() {
         Ok(panic) => std::panic::resume_unwind(panic),
         Err(cancelled) => cancelled,
     })

@@ -84,7 +84,7 @@ fn reserve(listener: TcpListener) -> io::Result<SocketAddr> {
     Ok(address)
 }
 
-/// Optional settings that supplement [`Options`]. Start with the default, and set the fields that you need.
+/// Optional settings that supplement [`Options`]. Set them in [`ReplicaBuilder::extra`](super::ReplicaBuilder::extra).
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ExtraOptions {
@@ -96,6 +96,7 @@ pub struct ExtraOptions {
     /// The WAL settings.
     pub log: LogOptions,
     /// How long a command, a read or a membership change waits for a leader. The default is 10 seconds.
+    /// [`with_call_timeout`](super::with_call_timeout) overrides it for one call.
     pub timeout: Duration,
     /// Creates a single-member cluster immediately. By default, a new replica that lists only itself first waits about a
     /// second, and does not create a cluster if an existing one expects a member at its address.
@@ -149,8 +150,7 @@ impl Default for ExtraOptions {
 }
 
 impl ExtraOptions {
-    /// Dials peers through `connector` instead of TCP, including during recovery. Given a peer's [`Options::address`], it
-    /// must connect to the listener that the peer passed to [`start_on`](super::Replica::start_on).
+    /// Sets the [connector](super::ReplicaBuilder::connector), which restores and recoveries use too.
     #[must_use]
     pub fn with_connector(mut self, connector: impl Connector) -> Self {
         self.connector = Some(CustomConnector(Arc::new(connector)));

@@ -16,6 +16,7 @@ use raft_core::types::{EntryId, Term};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use super::deadline;
 use super::encoding::{TRAILER_BYTES, append_trailer};
 use super::protocol::Request;
 use super::replies::Replies;
@@ -24,9 +25,6 @@ use crate::node::proposals::{LogWindow, Outcome, Proposal, Settled, TAG_BYTES, T
 
 /// The maximum delay between attempts. A leader change triggers an immediate retry.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-
-/// Caps timeouts so that deadlines cannot overflow.
-const MAX_TIMEOUT: Duration = Duration::from_hours(24 * 365);
 
 pub(super) struct Proposer<M: StateMachine> {
     pub(super) node: NodeHandle<M>,
@@ -60,7 +58,7 @@ impl<R> From<Settled<R>> for AttemptOutcome<R> {
 
 impl<M: StateMachine> Proposer<M> {
     pub(super) fn deadline(&self) -> Instant {
-        Instant::now() + self.timeout.min(MAX_TIMEOUT)
+        deadline::of_caller().unwrap_or_else(|| deadline::after(self.timeout))
     }
 
     /// Tags and proposes an application command, so that it can be retried even after a lost response.

@@ -378,7 +378,7 @@ impl Schemas {
                 self.warn_unsupported(id);
                 return Err(refusal);
             }
-            Arc::clone(self).exchange(forwarder.clone(), id).await;
+            _ = timeout_at(deadline, Arc::clone(self).exchange(forwarder.clone(), id)).await;
         }
         Ok(())
     }
@@ -417,8 +417,10 @@ impl Schemas {
         conflict(&lock(&self.state), version)
     }
 
+    /// Prevents further writes, and wakes the calls that still wait for the first exchange.
     pub(super) async fn close(&self) {
         self.file.close().await;
+        self.is_exchanged.send_replace(true);
     }
 }
 

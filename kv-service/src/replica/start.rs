@@ -9,7 +9,6 @@ use raft_core::state_machine::StateMachine;
 use raft_net::Local;
 use raft_net::connector::Listener;
 use tokio::sync::{broadcast, oneshot, watch};
-use tokio::task::JoinSet;
 
 use super::comparison::Comparison;
 use super::ending::{self, ExitWatcher};
@@ -20,6 +19,7 @@ use super::protocol::SupportedVersions;
 use super::replies::Replies;
 use super::requests::RequestHandler;
 use super::schemas::{Reflection, Schemas};
+use super::stop::Resources;
 use super::upgrade_snapshot::OldEntries;
 use super::{ExtraOptions, Options, Replica, recovery, run_blocking, streams, versions};
 use crate::node::bootstrap::{self, Newcomer, Rules, SurvivorSearch};
@@ -93,8 +93,9 @@ fn launch<M: StateMachine>(
     let (exit_tags, wait_reason, observed) = (Arc::clone(&tags), waiting.clone(), node.observe());
     let stop_reason = move || wait_reason.borrow().clone().filter(|_| observed.borrow().cluster_id.is_some());
     let restored = node.applied_index();
-    let mut replica = Replica {
-        exit: ExitWatcher::watch(task, port_closed, move || exit_tags.last_seen().max(restored), stop_reason),
+    let rpc_server = calls::Server::start(streams, Arc::clone(&requests));
+    let replica = Replica {
+        exit: ExitWatcher::watch(task, move || exit_tags.last_seen().max(restored), stop_reason),
         proposer: Proposer { node, forwarder, replies, tags, max_entry_bytes, timeout: extra.timeout },
         versions: Arc::clone(&requests.versions),
         comparison: Arc::clone(&requests.comparison),
@@ -107,42 +108,45 @@ fn launch<M: StateMachine>(
         wait_reason: waiting,
         log_stats,
         traffic,
-        rpc_server: calls::Server::start(streams, requests),
-        tasks: JoinSet::new(),
-        directory: Arc::new(directory),
+        resources: Resources::new(rpc_server, port_closed, Arc::clone(&directory)),
     };
-    let dir = replica.directory.path().to_owned();
-    replica.tasks.spawn(disk_space::run(StdFs, dir, replica.node().clone(), log_reserve));
-    replica.tasks.spawn(addresses.run());
+    let dir = directory.path().to_owned();
+    replica.resources.spawn(disk_space::run(StdFs, dir, replica.node().clone(), log_reserve));
+    replica.resources.spawn(addresses.run());
     replica.spawn_checks(replay, snapshot_version);
-    replica.spawn_lifecycle_task(extra.create_at_once, wait_reason_tx);
+    replica.spawn_lifecycle_task(&directory, extra.create_at_once, wait_reason_tx);
     Ok(replica)
 }
 
 impl<M: StateMachine> Replica<M> {
-    fn spawn_checks(&mut self, replay: Replay, snapshot_version: u32) {
+    fn spawn_checks(&self, replay: Replay, snapshot_version: u32) {
         let Proposer { node, forwarder, .. } = &self.proposer;
         let comparison_task = Arc::clone(&self.comparison).run(replay);
-        self.tasks.spawn(async move { _ = comparison_task.await });
+        self.resources.spawn(async move { _ = comparison_task.await });
         let old_entries = Arc::clone(&self.changer.old_entries);
         let old_entries_task = old_entries.run(snapshot_version, node.clone(), Arc::clone(&self.comparison));
-        self.tasks.spawn(async move { _ = old_entries_task.await });
-        self.tasks.spawn(Arc::clone(&self.schemas).run(node.clone(), forwarder.clone()));
-        self.tasks.spawn(Arc::clone(&self.versions).run_startup_checks());
+        self.resources.spawn(async move { _ = old_entries_task.await });
+        self.resources.spawn(Arc::clone(&self.schemas).run(node.clone(), forwarder.clone()));
+        self.resources.spawn(Arc::clone(&self.versions).run_startup_checks());
         let connector = Arc::clone(&self.connector);
-        self.tasks.spawn(recovery::watch_for_split_brain(
+        self.resources.spawn(recovery::watch_for_split_brain(
             connector,
             self.local.clone(),
             Arc::clone(&self.health),
         ));
         let health = Arc::clone(&self.health);
-        self.tasks.spawn(health.run(node.clone(), forwarder.clone(), Arc::clone(&self.versions)));
+        self.resources.spawn(health.run(node.clone(), forwarder.clone(), Arc::clone(&self.versions)));
     }
 
     /// Spawns the task that joins the cluster and drives version upgrades. The task stops this replica if disaster
     /// recovery has created a new cluster from another member, or if the cluster moves to a version that this binary
     /// does not support.
-    fn spawn_lifecycle_task(&mut self, creates_at_once: bool, wait_reason_tx: bootstrap::WaitReasonSender) {
+    fn spawn_lifecycle_task(
+        &self,
+        directory: &Arc<DataDirectory>,
+        creates_at_once: bool,
+        wait_reason_tx: bootstrap::WaitReasonSender,
+    ) {
         let Proposer { node, forwarder, .. } = &self.proposer;
         let newcomer = Newcomer {
             rules: Rules::LIBRARY,
@@ -159,14 +163,14 @@ impl<M: StateMachine> Replica<M> {
             peers: newcomer.peers.clone(),
             observed: node.observe(),
             election_timeout: forwarder.election_timeout,
-            files: self.directory.side_files(),
+            files: directory.side_files(),
             remedies: RemedyTexts::LIBRARY,
             learner: self.health.learner.clone(),
         };
         let node = node.clone();
         let versions = Arc::clone(&self.versions);
-        let directory = Arc::downgrade(&self.directory);
-        self.tasks.spawn(async move {
+        let directory = Arc::downgrade(directory);
+        self.resources.spawn(async move {
             if newcomer.local.cluster_id.is_none() {
                 bootstrap::join_cluster(newcomer, node.clone(), &wait_reason_tx).await;
             }
@@ -223,7 +227,7 @@ impl<R: Send + 'static> Observers<R> {
 
 struct Prepared {
     connected: NodeParts<StdFs>,
-    directory: DataDirectory,
+    directory: Arc<DataDirectory>,
     port_closed: oneshot::Receiver<()>,
     schemas: Arc<Schemas>,
 }
@@ -293,5 +297,5 @@ async fn prepare(
         raft,
         snapshots,
     };
-    Ok(Prepared { connected, directory, port_closed, schemas })
+    Ok(Prepared { connected, directory: Arc::new(directory), port_closed, schemas })
 }

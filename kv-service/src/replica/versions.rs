@@ -406,7 +406,10 @@ impl<M: StateMachine> Versions<M> {
         // Wait for a pending upgrade, so that a new cluster's first commands do not run under the old version. Hashing a
         // large state delays the upgrade, so wait for at most half of the command's timeout.
         let halfway = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
-        self.initial_wait.get_or_init(|| async { drop(self.wait_for_upgrade(before, halfway).await) }).await;
+        let wait =
+            self.initial_wait.get_or_init(|| async { drop(self.wait_for_upgrade(before, halfway).await) });
+        // The first caller's timeout may be longer than this one's.
+        _ = timeout_at(halfway, wait).await;
         let version = self.wait_for_version(1, deadline).await?.min(self.supported.newest);
         self.is_newest.fetch_or(version == self.supported.newest, Ordering::Relaxed);
         Ok(version)

@@ -1,5 +1,6 @@
 //! Tests replicas of an application's own state machine.
 
+mod builder;
 mod databases;
 mod digests;
 mod disasters;

@@ -4,46 +4,37 @@ use std::ops::Deref;
 
 use raft_core::error::{Halt, ProposeError, ReadError};
 use raft_core::node::Consistency;
-use raft_net::connector::Listener;
 
 use super::DiskApplication;
 use super::state_machine::{OnDisk, codec};
 use crate::node::StartError;
 use crate::replica::start::start;
-use crate::replica::{ExtraOptions, Options, Replica};
+use crate::replica::{Replica, ReplicaBuilder};
 
-/// A running replica of a [`DiskApplication`]. It dereferences to [`Replica`], which provides membership changes, backups,
-/// health checks and metrics.
+/// A running replica of a [`DiskApplication`], started by [`ReplicaBuilder::start_on_disk`]. It dereferences to
+/// [`Replica`], which provides membership changes, backups, health checks and metrics.
 #[non_exhaustive]
 pub struct DiskReplica<A: DiskApplication> {
     replica: Replica<OnDisk<A>>,
 }
 
-impl<A: DiskApplication> DiskReplica<A> {
-    /// Starts a replica, which resumes after the database's last entry. Returns before the cluster has a leader.
+impl ReplicaBuilder {
+    /// Starts a replica that keeps its state in a database, and resumes after the database's last entry. Returns before
+    /// the cluster has a leader.
     ///
     /// # Errors
-    /// As for [`Replica::start_with_extra`]. Also fails if the database is unreadable or does not match the Raft log.
-    pub async fn start(options: Options, extra: ExtraOptions, application: A) -> Result<Self, StartError> {
-        let replica = start(options, extra, None, OnDisk::new(application), OnDisk::attach).await?;
-        Ok(Self { replica })
-    }
-
-    /// Like [`start`](Self::start), but shares the application's port as [`Replica::start_on`] does.
-    ///
-    /// # Errors
-    /// The errors of [`start`](Self::start).
-    pub async fn start_on(
-        listener: impl Listener,
-        options: Options,
-        extra: ExtraOptions,
+    /// As for [`start`](Self::start). Also fails if the database is unreadable or does not match the Raft log.
+    pub async fn start_on_disk<A: DiskApplication>(
+        self,
         application: A,
-    ) -> Result<Self, StartError> {
+    ) -> Result<DiskReplica<A>, StartError> {
         let state_machine = OnDisk::new(application);
-        let replica = start(options, extra, Some(Box::new(listener)), state_machine, OnDisk::attach).await?;
-        Ok(Self { replica })
+        let replica = start(self.options, self.extra, self.listener, state_machine, OnDisk::attach).await?;
+        Ok(DiskReplica { replica })
     }
+}
 
+impl<A: DiskApplication> DiskReplica<A> {
     /// Replicates a command and returns its reply once it is applied to the local database. Like [`Replica::execute`], it
     /// works on any replica, retries during a failover, and applies the command at most once.
     ///
@@ -74,6 +65,7 @@ impl<A: DiskApplication> DiskReplica<A> {
     }
 
     /// Like [`Replica::stop`]. When it returns, the application has been dropped, so the database can be reopened.
+    /// The same holds for [`Replica::stop_shared`].
     ///
     /// # Errors
     /// [`Halt`] if the replica had already stopped by itself.

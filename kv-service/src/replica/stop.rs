@@ -1,0 +1,115 @@
+//! Replica shutdown: transfers leadership, then releases the port, the database and the data directory.
+
+use std::sync::{Arc, Mutex};
+
+use raft_core::error::Halt;
+use raft_core::state_machine::StateMachine;
+use tokio::runtime::Handle;
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinSet;
+
+use super::{Replica, ending, lock};
+use crate::node::data_dir::DataDirectory;
+use crate::node::{calls, peer_records, wiring};
+
+/// What a replica releases when it stops, even if the [`Replica`] lives on in an `Arc`.
+pub(super) struct Resources {
+    runtime: Handle,
+    /// Each receiver stands for something that a stop must outlast: [`Held`], or a backup's view of the state.
+    pub(super) in_use: watch::Sender<()>,
+    /// The task that stops the replica. Aborted on drop.
+    stop_task: Mutex<JoinSet<()>>,
+    /// The first stop moves this into its task.
+    held: Mutex<Option<Held>>,
+}
+
+/// Fields drop in declaration order, so the directory stays locked until the tasks are aborted, and is unlocked before
+/// a stop returns.
+struct Held {
+    rpc_server: calls::Server,
+    /// Background tasks for cluster bootstrap, disk checks and state comparison. Aborted on drop.
+    tasks: JoinSet<()>,
+    port_closed: oneshot::Receiver<()>,
+    directory: Arc<DataDirectory>,
+    _in_use: watch::Receiver<()>,
+}
+
+impl Resources {
+    pub(super) fn new(
+        rpc_server: calls::Server,
+        port_closed: oneshot::Receiver<()>,
+        directory: Arc<DataDirectory>,
+    ) -> Self {
+        let (in_use, _in_use) = watch::channel(());
+        let held = Held { rpc_server, tasks: JoinSet::new(), port_closed, directory, _in_use };
+        Self { runtime: Handle::current(), in_use, stop_task: Mutex::default(), held: Mutex::new(Some(held)) }
+    }
+
+    /// Runs `task` until the replica stops.
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        if let Some(held) = &mut *lock(&self.held) {
+            held.tasks.spawn(task);
+        }
+    }
+}
+
+impl<M: StateMachine> Replica<M> {
+    /// Stops the replica, and releases its port and directory before returning. A leader transfers leadership first, so
+    /// that the cluster need not wait for an election timeout.
+    ///
+    /// # Errors
+    /// [`Halt`] if the replica had already halted, either to preserve Raft safety or because the
+    /// [`Application`](super::Application) panicked.
+    ///
+    /// # Panics
+    /// If the node's task panicked, for example in a [`StateMachine`].
+    pub async fn stop(self) -> Result<(), Halt> {
+        self.stop_shared().await
+    }
+
+    /// Like [`stop`](Self::stop), for a replica that other tasks still hold, for example in an `Arc`. Their calls fail with
+    /// `Stopped`, or with `Unknown` if a command or membership change was already on its way.
+    ///
+    /// Repeated and concurrent calls wait for the same stop, and return the same result. Once begun, the stop continues
+    /// even if this future is dropped.
+    ///
+    /// # Errors
+    /// The errors of [`stop`](Self::stop).
+    ///
+    /// # Panics
+    /// If the node's task panicked.
+    pub async fn stop_shared(&self) -> Result<(), Halt> {
+        let Resources { runtime, in_use, stop_task, held } = &self.resources;
+        let held = lock(held).take();
+        if let Some(held) = held {
+            lock(stop_task).spawn_on(self.release(held), runtime);
+        }
+        in_use.closed().await;
+        self.exit.result().await
+    }
+
+    fn release(&self, mut held: Held) -> impl Future<Output = ()> + Send + use<M> {
+        let node = self.node().clone();
+        let election_timeout = self.proposer.forwarder.election_timeout;
+        let comparison = Arc::clone(&self.comparison);
+        let schemas = Arc::clone(&self.schemas);
+        let exit = self.exit.clone();
+        async move {
+            comparison.before_stop().await;
+            wiring::transfer_leadership(&node, election_timeout).await;
+            held.rpc_server.close().await;
+            node.shutdown().await;
+            held.tasks.shutdown().await;
+            let is_clean = exit.is_clean().await;
+            comparison.finish().await;
+            schemas.close().await;
+            _ = (&mut held.port_closed).await;
+            ending::wait_for_snapshot_store(held.directory.path()).await;
+            if is_clean {
+                peer_records::record_clean_stop(&held.directory.side_files()).await;
+            }
+            // Makes the block capture all of `held`, including `_in_use`.
+            drop(held);
+        }
+    }
+}
