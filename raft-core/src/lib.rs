@@ -1,4 +1,6 @@
 //! [`StateMachine`]: crate::state_machine::StateMachine
+#![cfg_attr(feature = "node", doc = "[`node`]: crate::node")]
+//! [`node`]: #features
 //! [`Driver`]: crate::Driver
 //! [`Raft`]: crate::Raft
 //! [`LogStore`]: crate::storage::LogStore

@@ -3,7 +3,7 @@
 //!
 //! 1. [`channels`] creates the channels between the node, its stores and its transport.
 //! 2. The application opens the stores and the transport with the [`Sinks`]. The module
-//!    [`storage`](crate::storage) contains an example.
+//!    [`storage`](crate::storage) explains how to write your own stores.
 //! 3. [`start`] returns a [`NodeHandle`], which proposes commands and reads the state, and a task that
 //!    finishes when the node stops.
 //! 4. To create a cluster, the application calls [`NodeHandle::initialize`] on exactly one node, with the
@@ -13,6 +13,118 @@
 //! The task owns the [`Driver`], and the handles send requests to the task. In each iteration of its loop,
 //! the task handles all inputs that have arrived, and then calls [`Driver::flush`] once. So under a higher
 //! load, more proposals share one disk write. The task never waits for a disk or a peer.
+//!
+//! # Example
+//!
+//! This program runs a cluster of one node, with its log in raft-log and its snapshots in raft-snapshot. It needs the
+//! features `fs` and `node`. kv-service's example `four_crates` adds raft-net, and runs three processes.
+//!
+//! ```
+//! use std::io::{self, Read, Write};
+//! use std::sync::Arc;
+//!
+//! use raft_core::configuration::{Configuration, Member, MemberRole};
+//! use raft_core::driver::{Parts, SnapshotPolicy};
+//! use raft_core::fs::StdFs;
+//! use raft_core::node::{self, Consistency};
+//! use raft_core::snapshot::{ChunkSink, ChunkSource, SnapshotOffer, SnapshotView};
+//! use raft_core::state_machine::{ApplyError, StateMachine};
+//! use raft_core::storage::SnapshotStore;
+//! use raft_core::transport::{SendError, TransferId, Transport};
+//! use raft_core::{Block, ClusterId, EntryId, EntryKind, Message, NodeId, Options};
+//! use raft_log::{LogOptions, LogThread};
+//! use raft_snapshot::{SnapshotFiles, SnapshotThread};
+//!
+//! /// Each command appends to the text, and its reply is the new length.
+//! #[derive(Clone, Default)]
+//! struct Text(Vec<u8>);
+//!
+//! impl StateMachine for Text {
+//!     type Reply = usize;
+//!
+//!     fn apply(&mut self, batch: &[Block], replies: &mut Vec<usize>) -> Result<(), ApplyError> {
+//!         for entry in batch.iter().flat_map(Block::entries) {
+//!             if entry.kind == EntryKind::Normal {
+//!                 self.0.extend(entry.payload);
+//!             }
+//!             replies.push(self.0.len()); // Raft's own entries need a reply too.
+//!         }
+//!         Ok(())
+//!     }
+//!
+//!     fn freeze(&self) -> Box<dyn SnapshotView> {
+//!         Box::new(self.clone())
+//!     }
+//!
+//!     fn restore(&mut self, reader: &mut dyn Read) -> Result<(), ApplyError> {
+//!         self.0.clear();
+//!         reader.read_to_end(&mut self.0)?;
+//!         Ok(())
+//!     }
+//! }
+//!
+//! impl SnapshotView for Text {
+//!     fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
+//!         out.write_all(&self.0)
+//!     }
+//! }
+//!
+//! /// A single node sends nothing. With more nodes, use raft-net's `NetTransport`.
+//! struct NoPeers;
+//!
+//! impl Transport for NoPeers {
+//!     fn send(&mut self, to: NodeId, _: Message) -> Result<(), SendError> {
+//!         Err(SendError::UnknownPeer { to })
+//!     }
+//!     fn set_configuration(&mut self, _: &Arc<Configuration>) {}
+//!     fn set_cluster(&mut self, _: ClusterId) {}
+//!     fn send_snapshot(&mut self, _: NodeId, _: SnapshotOffer, _: Box<dyn ChunkSource>) {}
+//!     fn accept_snapshot(&mut self, _: TransferId, _: Box<dyn ChunkSink>) {}
+//!     fn refuse_snapshot(&mut self, _: TransferId) {}
+//! }
+//!
+//! #[tokio::main(flavor = "current_thread")]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let dir = std::env::temp_dir().join(format!("raft-node-{}", std::process::id()));
+//!     std::fs::create_dir(&dir)?;
+//!     let id = NodeId::new(7).expect("not zero"); // In production, each new directory gets a random id.
+//!     let log_options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
+//!     raft_log::create(&dir.join("log"), StdFs, &log_options, id)?;
+//!
+//!     let (sinks, events) = node::channels();
+//!     let (snapshots, _) = SnapshotFiles::open(&dir.join("snap"), StdFs, Default::default(), sinks.snapshots)?;
+//!     let newest = snapshots.latest().map_or(EntryId::ZERO, |info| info.meta.last);
+//!     let (log, opened) = raft_log::open(&dir.join("log"), StdFs, &log_options, newest, sinks.log)?;
+//!     let parts = Parts {
+//!         id,
+//!         options: Options::default(),
+//!         policy: SnapshotPolicy::default(),
+//!         seed: 1, // In production, a new random number at each start.
+//!         recovered: opened.recovered,
+//!         log: LogThread::spawn(log)?,
+//!         transport: NoPeers,
+//!         snapshots: SnapshotThread::spawn(snapshots)?,
+//!         state_machine: Text::default(),
+//!     };
+//!     let (node, task) = node::start(parts, events)?;
+//!
+//!     let only_member = Member {
+//!         id,
+//!         role: MemberRole::Voter,
+//!         newest_version: 1,
+//!         name: "n1".into(),
+//!         peer_address: String::new(),
+//!         client_address: String::new(),
+//!     };
+//!     node.initialize(Configuration::new(1, vec![only_member])?).await?;
+//!     assert_eq!(node.propose(b"hello".to_vec()).await?.reply, 5);
+//!     assert_eq!(node.read(Consistency::Linearizable, |text| text.0.clone()).await?, b"hello");
+//!
+//!     node.shutdown().await;
+//!     task.await??;
+//!     Ok(std::fs::remove_dir_all(dir)?)
+//! }
+//! ```
 
 mod background_drop;
 mod clock;
