@@ -15,6 +15,7 @@ mod tokens;
 mod tree;
 mod words;
 
+pub(crate) use self::links::GUIDE_PAGES;
 pub(crate) use self::tree::Tree;
 
 /// A rule of the repository: its name, and the function that finds its violations.
@@ -62,5 +63,6 @@ pub(crate) const RULES: &[Rule] = &[
     Rule { name: "documents", check: documents::documents },
     Rule { name: "architecture", check: documents::architecture },
     Rule { name: "links", check: links::links },
+    Rule { name: "guide-links", check: links::guide_links },
     Rule { name: "shell-blocks", check: shell_blocks::shell_blocks },
 ];

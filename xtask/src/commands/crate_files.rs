@@ -11,6 +11,7 @@ use std::process::{Command, ExitCode, Stdio};
 use anyhow::{Context, Result, ensure};
 
 use crate::scratch::{KillOnDrop, TemporaryDirectory, free_addresses};
+use crate::tidy::GUIDE_PAGES;
 use crate::{command, workspace};
 
 const BINARY_CRATES: [&str; 2] = ["kv-service", "kv-client"];
@@ -24,6 +25,11 @@ pub(crate) fn run() -> Result<ExitCode> {
     let directory = InstallDir::new(&metadata.target_directory.join("crate-files"))?;
     command::run(&mut directory.cargo(["package", "--workspace", "--exclude", "xtask", "--allow-dirty"]))?;
     directory.unpack(&names)?;
+    // Only rustdoc reads the guide, so no build would miss it.
+    for page in GUIDE_PAGES {
+        let path = directory.0.join(format!("kv-service-{VERSION}/{page}"));
+        ensure!(path.is_file(), "the package kv-service has no {page}; link it from the crate's directory");
+    }
     for name in BINARY_CRATES {
         directory.install(name, &names)?;
     }

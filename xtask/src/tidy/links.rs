@@ -4,6 +4,11 @@ use super::{Finding, Tree};
 
 const ALERTS: &str = "kv-service/deploy/alerts.yaml";
 
+/// The pages of the manual that [`GUIDE_MODULE`] includes in rustdoc.
+pub(crate) const GUIDE_PAGES: [&str; 3] =
+    ["docs/library.md", "docs/library-database.md", "docs/library-upgrading.md"];
+const GUIDE_MODULE: &str = "kv-service/src/replica/guide.rs";
+
 /// Checks the relative links in all Markdown files and the runbook link of every alert. Links in code blocks are
 /// ignored.
 pub(crate) fn links(tree: &Tree) -> Vec<Finding> {
@@ -18,6 +23,30 @@ pub(crate) fn links(tree: &Tree) -> Vec<Finding> {
         .collect()
 }
 
+/// Checks that the guide's links to other files also work in rustdoc. Each must be a reference, `[text][label]`, whose
+/// label [`GUIDE_MODULE`] defines again before it includes the page.
+pub(crate) fn guide_links(tree: &Tree) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let module = tree.file(GUIDE_MODULE).map_or("", |file| &file.text);
+    for page in GUIDE_PAGES.iter().filter_map(|path| tree.file(path)) {
+        let before = module.split_once(&format!("/{}\")", page.path)).map_or("", |(before, _)| before);
+        let own_docs = before.rsplit("pub mod ").next().unwrap_or_default();
+        let lines: Vec<_> = page.text.lines().collect();
+        for (number, target) in targets(&page.text) {
+            let label = definition(lines[number - 1]).map(|(label, _)| label);
+            let is_redefined = label.is_some_and(|label| own_docs.contains(&format!("//! [{label}]: ")));
+            if !(is_redefined || target.starts_with('#') || target.contains("://")) {
+                let message = format!(
+                    "the link to {target} is broken in rustdoc; write it as [text][label], and define the label \
+                     both here and in {GUIDE_MODULE}"
+                );
+                findings.push(Finding::new(&page.path, number, message));
+            }
+        }
+    }
+    findings
+}
+
 /// The file, line and target of each `runbook` annotation that points to a missing section of the manual.
 fn broken_runbooks(tree: &Tree) -> impl Iterator<Item = (&str, usize, &str)> {
     let text = tree.file(ALERTS).map_or("", |file| &file.text);
@@ -27,7 +56,7 @@ fn broken_runbooks(tree: &Tree) -> impl Iterator<Item = (&str, usize, &str)> {
     })
 }
 
-/// Line numbers and targets of the links `[text](target)`.
+/// Line numbers and targets of the links `[text](target)`, and of the definitions `[label]: target`.
 fn targets(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let mut is_code = false;
     let prose = (1..).zip(text.lines()).filter(move |(_, line)| {
@@ -37,8 +66,14 @@ fn targets(text: &str) -> impl Iterator<Item = (usize, &str)> {
     });
     prose.flat_map(|(number, line)| {
         let after = line.split("](").skip(1);
-        after.filter_map(move |rest| rest.split_once(')')).map(move |(target, _)| (number, target))
+        let inline = after.filter_map(|rest| rest.split_once(')')).map(|(target, _)| target);
+        inline.chain(definition(line).map(|(_, target)| target)).map(move |target| (number, target))
     })
+}
+
+/// Parses `[label]: target`.
+fn definition(line: &str) -> Option<(&str, &str)> {
+    line.strip_prefix('[')?.split_once("]: ").filter(|(_, target)| !target.contains(' '))
 }
 
 fn exists(tree: &Tree, from: &str, target: &str) -> bool {
@@ -81,8 +116,8 @@ mod tests {
 
     #[test]
     fn links_in_code_blocks_are_ignored() {
-        let text = "a [b](c.md) and [d](e/f#g)\n```sh\n[no](no.md)\n```\n[h](#i)\n";
-        assert_eq!(targets(text).collect::<Vec<_>>(), [(1, "c.md"), (1, "e/f#g"), (5, "#i")]);
+        let text = "a [b](c.md) and [d](e/f#g)\n```sh\n[no](no.md)\n```\n[h](#i)\n[j]: k.md\n";
+        assert_eq!(targets(text).collect::<Vec<_>>(), [(1, "c.md"), (1, "e/f#g"), (5, "#i"), (6, "k.md")]);
     }
 
     #[test]

@@ -336,6 +336,11 @@ const VIOLATIONS: &[Violation] = &[
         edit: |files| append(files, "kv-service/deploy/alerts.yaml", "runbook: adr/README.md#gone\n"),
     },
     Violation {
+        rule: "guide-links",
+        position: "docs/library.md:1",
+        edit: |files| append(files, "docs/library.md", "[decisions]: adr/README.md\n"),
+    },
+    Violation {
         rule: "shell-blocks",
         position: "README.md:3",
         edit: |files| append(files, "README.md", "```sh\nmv \"$WAL\"/* old\n```\n"),
