@@ -3,6 +3,8 @@
 //! The examples depend on this repository through a git URL, so they use the last commit, not the working tree.
 
 mod database;
+mod recipes;
+mod released;
 mod sqlite_cluster;
 
 use std::collections::BTreeSet;
@@ -15,7 +17,6 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 
-use super::upgrade::last_release;
 use crate::scratch::{KillOnDrop, TemporaryDirectory, free_addresses};
 use crate::{command, workspace};
 
@@ -51,7 +52,8 @@ pub(crate) fn run() -> Result<ExitCode> {
     test_failover(&bank)?;
     test_shared_port(&dependencies)?;
 
-    test_library_upgrade(&bank, &dependencies, &with_production_snippets(source, &guide)?)?;
+    released::test_library_upgrade(&bank, &with_production_snippets(source, &guide)?)?;
+    recipes::run(&bank)?;
     test_disaster_recovery(&bank)?;
 
     let v2_blocks = code_blocks(&guide, "rust src/main.rs of version 2");
@@ -72,8 +74,8 @@ pub(crate) fn run() -> Result<ExitCode> {
     println!(
         "library: the example has {lines} lines and builds {crates} crates. {PAYMENTS} payments were each \
          applied exactly once across a leader failover and across an upgrade. The state survived a mixed cluster \
-         with the last release, a backup restore and disaster recovery. Three replicas shared their application's \
-         port."
+         with the last release, a backup restore and disaster recovery. That release's programs compile without a \
+         warning. Three replicas shared their application's port, and the recipes work."
     );
     Ok(ExitCode::SUCCESS)
 }
@@ -162,54 +164,19 @@ fn test_failover(bank: &Crate) -> Result<()> {
     replicas[1].expect("show", &format!("Ok(Bank({{\"ann\": {PAYMENTS}, \"bob\": 7}}))"))
 }
 
-/// Inserts the guide's additional code blocks (backup, monitoring and disaster recovery) into the example `program`.
+/// Inserts the guide's additional code blocks (recipes, backup and disaster recovery) into the example `program`.
 fn with_production_snippets(program: &str, guide: &str) -> Result<String> {
     let mut program = program.to_owned();
-    for (label, anchor) in
-        [("rust in the match", "            _ => "), ("rust before the start", "    let started = ")]
-    {
-        let at = program.find(anchor).with_context(|| {
+    // Each block goes before the first line that contains its anchor.
+    for (label, anchor) in [("rust in the match", " _ => "), ("rust before the start", "Bank::default()")] {
+        let at = program.find(anchor).and_then(|at| program[..at].rfind('\n')).with_context(|| {
             format!(
                 "cannot find where to insert the code block `{label}` into the example in docs/library.md"
             )
         })?;
-        program.insert_str(at, &code_blocks(guide, label).concat());
+        program.insert_str(at + 1, &code_blocks(guide, label).concat());
     }
     Ok(program)
-}
-
-/// Tests a rolling upgrade of the library. The old binary is the example in `bank`, built against the last release. The
-/// new binary is `source`, built against the last commit.
-fn test_library_upgrade(bank: &Crate, dependencies: &str, source: &str) -> Result<()> {
-    let repository = format!("file://{}\", rev = \"{}", workspace::root().display(), last_release());
-    let released = Crate::new("released", &dependencies.replace("REPOSITORY", &repository))?;
-    fs::copy(bank.dir.join("src/main.rs"), released.dir.join("src/main.rs"))?;
-    command::run(&mut released.cargo(["build"]))?;
-    let (old, new) = (bank.dir.join("bank-released"), bank.target.join("debug/bank"));
-    fs::copy(released.target.join("debug/released"), &old)?;
-    fs::write(bank.dir.join("src/main.rs"), source)?;
-    command::run(&mut bank.cargo(["build"]))?;
-
-    let addresses = free_addresses(3)?;
-    let initial_members = addresses.join(",");
-    let start = |binary: &Path, at: usize| {
-        Replica::start(binary, &bank.dir.join(format!("releases/{at}")), &addresses[at], &initial_members)
-    };
-    let mut replicas = (0..3).map(|at| start(&old, at)).collect::<Result<Vec<_>>>()?;
-    let mut balance = 0;
-    // Upgrade each replica, then roll the first one back.
-    for (at, binary) in [(0, &new), (1, &new), (2, &new), (0, &old)] {
-        for replica in &mut replicas {
-            balance += 1;
-            replica.expect("pay ann 1", &format!("Ok(Some({balance}))"))?;
-        }
-        drop(replicas.remove(at));
-        replicas.insert(at, start(binary, at)?);
-        replicas[at].expect("show", &format!("Ok(Bank({{\"ann\": {balance}}}))"))?;
-        // `compared` checks that the replicas have the same state. Only the new binary has this command.
-        replicas[if binary == &new { at } else { 1 }].expect("compared", "Ok(())")?;
-    }
-    Ok(())
 }
 
 /// Tests disaster recovery: restoring a backup after losing all three replicas, then recovering from a sole survivor.

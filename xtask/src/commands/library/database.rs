@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use super::{Crate, code_blocks, sqlite_cluster};
+use super::{Crate, code_blocks, released, sqlite_cluster};
 use crate::{command, workspace};
 
 /// The bugs to insert into `notes.rs`. Each entry names the rule that the conformance check must report as violated,
@@ -46,21 +46,15 @@ pub(super) fn run() -> Result<()> {
     let block = |label: &str| code_blocks(&guide, label).concat();
     let dependencies = block("toml Cargo.toml").replace("REPOSITORY", &format!("file://{}", root.display()));
     let service = Crate::new("notes", &dependencies)?;
-    for file in ["src/rules.rs", "src/notes.rs", "src/main.rs"] {
-        fs::write(service.dir.join(file), block(&format!("rust {file}")))?;
-    }
-    let insert =
-        |file, anchor: &str, label| replace(&service, file, anchor, &(anchor.to_owned() + &block(label)));
+    let released_binary = build_released_program(&service)?;
+    write_version_1(&service, &guide, "")?;
     let v1_binary = build(&service, "notes-1")?;
     check_conformance(&service)?;
 
-    insert("rules.rs", "Append { name: String, text: String },\n", "rust variant of version 2")?;
-    insert("rules.rs", "match command {\n", "rust rule of version 2")?;
-    insert("main.rs", "collect::<Vec<_>>()[..] {\n", "rust input of version 2")?;
-    insert("notes.rs", "type Reply = u64;\n", "rust conversion of version 2")?;
+    add_version_2(&service, &guide)?;
     let v2_binary = build(&service, "notes-2")?;
     create_certificates(&service.dir.join("certs"))?;
-    sqlite_cluster::run(&service.dir, &v1_binary, &v2_binary)?;
+    sqlite_cluster::run(&service.dir, &released_binary, &v1_binary, &v2_binary)?;
 
     fs::copy(root.join("xtask/library/sqlite_bench.rs"), service.dir.join("src/main.rs"))?;
     command::run(&mut service.cargo(["run", "--release"]))?;
@@ -70,6 +64,35 @@ pub(super) fn run() -> Result<()> {
         SEEDED_BUGS.len()
     );
     Ok(())
+}
+
+/// Writes the guide's program, with `attributes` at the top of its `main.rs`.
+fn write_version_1(service: &Crate, guide: &str, attributes: &str) -> Result<()> {
+    for (file, head) in [("src/rules.rs", ""), ("src/notes.rs", ""), ("src/main.rs", attributes)] {
+        let source = code_blocks(guide, &format!("rust {file}")).concat();
+        fs::write(service.dir.join(file), format!("{head}{source}"))?;
+    }
+    Ok(())
+}
+
+fn add_version_2(service: &Crate, guide: &str) -> Result<()> {
+    let insert = |file, anchor: &str, label| {
+        replace(service, file, anchor, &(anchor.to_owned() + &code_blocks(guide, label).concat()))
+    };
+    insert("rules.rs", "Append { name: String, text: String },\n", "rust variant of version 2")?;
+    insert("rules.rs", "match command {\n", "rust rule of version 2")?;
+    insert("main.rs", "collect::<Vec<_>>()[..] {\n", "rust input of version 2")?;
+    insert("notes.rs", "type Reply = u64;\n", "rust conversion of version 2")
+}
+
+/// Builds both versions of the last release's program against the last commit, and returns the binary of version 1.
+fn build_released_program(service: &Crate) -> Result<PathBuf> {
+    let guide = released::read("docs/library-database.md")?;
+    write_version_1(service, &guide, released::DENY_WARNINGS)?;
+    let binary = build(service, "notes-released")?;
+    add_version_2(service, &guide)?;
+    command::run(&mut service.cargo(["build", "--all-targets"]))?;
+    Ok(binary)
 }
 
 fn replace(service: &Crate, file: &str, old: &str, new: &str) -> Result<()> {

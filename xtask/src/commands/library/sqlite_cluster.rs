@@ -34,7 +34,8 @@ struct Cluster<'a> {
     peak_memory: u64,
 }
 
-pub(super) fn run(dir: &Path, v1_binary: &Path, v2_binary: &Path) -> Result<()> {
+/// `released_binary` is version 1 as the last release's guide wrote it.
+pub(super) fn run(dir: &Path, released_binary: &Path, v1_binary: &Path, v2_binary: &Path) -> Result<()> {
     let mut cluster = Cluster {
         dir,
         addresses: free_addresses(3)?,
@@ -45,7 +46,8 @@ pub(super) fn run(dir: &Path, v1_binary: &Path, v2_binary: &Path) -> Result<()> 
         rows: 0,
         peak_memory: 0,
     };
-    cluster.start_all(v1_binary)?;
+    cluster.start_all(released_binary)?;
+    // The restarts replace the released program one replica at a time.
     for round in 0..KILLS {
         // Alternate between the leader and a follower.
         let victim = (cluster.leader()? + round % 2) % 3;
