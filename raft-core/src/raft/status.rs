@@ -98,6 +98,9 @@ pub struct PeerStatus {
     /// How long connections have been failing since the peer's match index last advanced. Zero until the third failure.
     /// `None` if there was no recent failure, the peer is unresponsive, or its disk hangs.
     pub connection_fails_for: Option<Duration>,
+    /// Whether the peer has recently taken much longer than the leader to store an entry, not counting the round trip.
+    /// The peer then has a slow disk, lags behind, or is down.
+    pub is_slow: bool,
 }
 
 impl Raft {
@@ -185,6 +188,7 @@ impl Raft {
             was_heard: progress.has_responded,
             round_trip: progress.round_trip,
             connection_fails_for: progress.connection_failures.map(|failures| failures.duration()),
+            is_slow: leader.is_slow(&self.server, progress),
         };
         leader.progress.iter().map(peer).collect()
     }

@@ -1,5 +1,7 @@
 //! Tests slow networks: the leader resends nothing that may be in transit, and spends no needless round trip.
 
+use std::time::Duration;
+
 use raft_core::configuration::MemberRole;
 use raft_core::message::{AppendEntries, Committed, ReadIndex, ReadProof};
 use raft_core::{Input, LogIndex, Message, Term};
@@ -153,4 +155,26 @@ fn a_commit_index_that_overtakes_its_entries_takes_effect_when_they_arrive() {
     assert_eq!(node.commit(), 0);
     node.receives(2, append(2, entry(1, 1), &[2, 2, 2], 1));
     assert_eq!(node.commit(), 3);
+}
+
+#[test]
+fn a_peer_is_slow_only_while_a_recent_entry_proves_it() {
+    let mut node = leader(options());
+    node.proposes("a").unwrap();
+    node.receives(3, matched(2, 3));
+    assert!(!node.progress(2).is_slow);
+    run_heartbeats_with_3(&mut node, HEARTBEAT * 3);
+    assert!(node.progress(2).is_slow && !node.progress(3).is_slow);
+    node.receives(2, matched(2, 3));
+    assert!(node.progress(2).is_slow);
+    // An idle leader has no newer result.
+    run_heartbeats_with_3(&mut node, Duration::from_secs(5));
+    assert!(!node.progress(2).is_slow);
+}
+
+fn run_heartbeats_with_3(node: &mut Peer, time: Duration) {
+    for _ in 0..time.as_millis() / HEARTBEAT.as_millis() {
+        node.heartbeats();
+        node.receives(3, matched(2, 3));
+    }
 }

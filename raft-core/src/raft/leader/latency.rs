@@ -36,6 +36,10 @@ const MAX_HANG_TIMEOUTS: u32 = 8;
 /// timeouts to trigger another.
 const TOLERATED_HANG_TIMEOUTS: u32 = 4;
 
+/// How long a measurement shows that a peer is slow. An idle leader measures nothing, and its last result for a peer that
+/// was down is the length of that outage.
+const MAX_RESULT_AGE: Duration = Duration::from_secs(5);
+
 pub(super) fn is_much_longer(latency: Duration, other: Duration) -> bool {
     latency >= other * FACTOR + MARGIN
 }
@@ -47,10 +51,12 @@ pub(in crate::raft) struct Latency {
     pending: Option<(LogIndex, Time)>,
     /// The result of the last measurement.
     pub(super) last: Duration,
+    /// When the last measurement ended.
+    measured_at: Time,
 }
 
 impl Latency {
-    pub(super) const UNKNOWN: Self = Self { pending: None, last: Duration::ZERO };
+    pub(super) const UNKNOWN: Self = Self { pending: None, last: Duration::ZERO, measured_at: Time::ZERO };
 
     /// Completes the pending measurement if its entry is now durable, and returns true if so. If no measurement remains
     /// pending, starts timing the entry `appended`.
@@ -58,6 +64,7 @@ impl Latency {
         let ended = self.pending.take_if(|(index, _)| *index <= durable);
         if let Some((_, began)) = ended {
             self.last = now.saturating_since(began);
+            self.measured_at = now;
         }
         self.pending = self.pending.or(appended.map(|index| (index, now)));
         ended.is_some()
@@ -135,6 +142,17 @@ impl Leader {
             let peers = faster.map(|(_, peer)| peer.latency.last).max().unwrap_or_default();
             TransferCause::DiskIsSlow { own: self.latency.last, peers }
         })
+    }
+
+    /// Whether the peer has recently taken much longer than this node to store an entry, apart from the network delay.
+    pub(in crate::raft) fn is_slow(&self, server: &Server, peer: &Progress) -> bool {
+        let now = server.now;
+        let mut latency = peer.latency;
+        if now >= latency.measured_at + MAX_RESULT_AGE {
+            latency.last = Duration::ZERO;
+        }
+        let disk_time = latency.estimate(now).saturating_sub(peer.round_trip.unwrap_or_default());
+        is_much_longer(disk_time, self.latency.estimate(now))
     }
 
     /// Resets every peer's advantage, so that a failed leadership transfer is not retried immediately.
