@@ -23,8 +23,8 @@ mod rpc;
 mod shutdown;
 pub(crate) mod startup;
 
-pub(crate) use shutdown::await_candidate_removal;
 pub(crate) use etcd::kv::admitted_transaction;
+pub(crate) use shutdown::await_candidate_removal;
 
 use std::collections::VecDeque;
 use std::future::pending;

@@ -130,16 +130,19 @@ impl World {
             }
             Fault::Isolate | Fault::CutOneWay | Fault::SlowClient => {}
         }
-        let millis = match fault {
+        let ends_at = self.now + self.choose_duration(fault);
+        self.active_faults.push(ActiveFault { fault, nodes, links, ends_at });
+    }
+
+    fn choose_duration(&mut self, fault: Fault) -> Duration {
+        Duration::from_millis(match fault {
             Fault::SlowElection => self.dice.below(3500),
             Fault::BlockedElection => 9500,
             _ => {
                 let max_ms = if fault == Fault::Reset { 1 } else { self.dice.pick(&[300, 2000, 6000]) };
                 self.dice.below(max_ms)
             }
-        };
-        let ends_at = self.now + Duration::from_millis(millis);
-        self.active_faults.push(ActiveFault { fault, nodes, links, ends_at });
+        })
     }
 
     pub(super) fn end_fault(&mut self, ActiveFault { fault, nodes, links, .. }: ActiveFault) {
