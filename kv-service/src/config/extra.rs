@@ -125,6 +125,10 @@ pub struct ExtraSettings {
     /// run kvctl upgrade finish. Use the same value on all members
     #[arg(long, env = "KV_UPGRADE_TRIAL", help_heading = CLUSTER)]
     pub upgrade_trial: bool,
+    /// Ask the leader for leadership whenever this node has been healthy and caught up for a while. Set it on the
+    /// members that are closest to the clients
+    #[arg(long, env = "KV_PREFERRED_LEADER", help_heading = CLUSTER)]
+    pub preferred_leader: bool,
     /// Maximum number of learners, enforced when one is added through the etcd API [default: unlimited]
     #[arg(long, env = "KV_MAX_LEARNERS", value_name = "COUNT", help_heading = CLUSTER)]
     pub max_learners: Option<u32>,
@@ -178,6 +182,7 @@ pub(super) const TUNING: &[&str] = &[
     "max-clients",
     "memory-limit",
     "others-are-lost",
+    "preferred-leader",
     "request-memory",
     "request-timeout",
     "slow-request",

@@ -365,6 +365,7 @@ pub(crate) struct MembershipConfig {
     pub(crate) has_moved: bool,
     /// Whether `--upgrade-trial` is set, which holds back the cluster version.
     pub(crate) upgrade_trial: bool,
+    pub(crate) is_preferred_leader: bool,
 }
 
 fn membership(extra: &ExtraSettings) -> MembershipConfig {
@@ -373,6 +374,7 @@ fn membership(extra: &ExtraSettings) -> MembershipConfig {
         bootstraps_immediately: extra.create_at_once,
         has_moved: false,
         upgrade_trial: extra.upgrade_trial,
+        is_preferred_leader: extra.preferred_leader,
         token: extra.cluster_token.clone(),
         max_learners: extra.max_learners.map(|count| count as usize),
         peer_urls: extra.listen.peer_urls.iter().map(Url::to_string).collect(),

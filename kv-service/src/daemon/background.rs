@@ -94,6 +94,7 @@ async fn run_tasks(
         boxed(service.measure_round_trips()),
         boxed(service.detect_divergence()),
         boxed(service.run_memory_control()),
+        boxed(service.seek_leadership()),
         boxed(service.log_guards()),
         boxed(log_replay_progress(node)),
         boxed(service.snapshot_on_access_changes()),

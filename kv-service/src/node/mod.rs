@@ -19,6 +19,7 @@ pub(crate) mod layout;
 pub(crate) mod network;
 pub(crate) mod peer_records;
 pub(crate) mod poller;
+pub(crate) mod preference;
 pub(crate) mod promise;
 pub(crate) mod proposals;
 pub(crate) mod reconfiguration;

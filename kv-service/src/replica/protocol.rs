@@ -12,6 +12,7 @@ use tokio::time::sleep;
 use super::fingerprint::Fingerprint;
 use crate::node::calls::forward::Forwarder;
 use crate::node::calls::{CallResponse, Message, Verdict};
+use crate::node::preference::LeadRequest;
 use crate::node::proposals::Attempt;
 
 /// The tail of a [`Request::Digest`] on which an upgrade depends. Releases before 0.1.8 neither send nor read it.
@@ -42,6 +43,8 @@ pub(super) enum Request {
     /// Asks the leader to record a member's new address. A follower passes it on. The response says nothing about the
     /// outcome. Releases before 0.1.8 respond with `Retry`.
     Moved(NodeId, String),
+    /// A preferred member asks for leadership.
+    Lead(LeadRequest),
 }
 
 impl Request {

@@ -20,11 +20,14 @@ use super::upgrade_snapshot::OldEntries;
 use super::versions::Versions;
 use crate::node::calls::forward::Forwarder;
 use crate::node::calls::{Handler, Message, Origin, Responder, Verdict};
+use crate::node::data_dir::SideFiles;
+use crate::node::preference::{LeadRequest, Obstacle, Preference};
 use crate::node::proposals::Admissions;
 
 pub(super) struct RequestHandler<M: StateMachine> {
     node: NodeHandle<M>,
     forwarder: Forwarder,
+    is_preferred_leader: bool,
     admissions: Arc<Admissions>,
     addresses: Arc<AddressRecorder<M>>,
     pub(super) changer: Arc<MembershipChanger<M>>,
@@ -34,16 +37,19 @@ pub(super) struct RequestHandler<M: StateMachine> {
     pub(super) health: Arc<Health>,
 }
 
+pub(super) struct HandlerParts<M: StateMachine> {
+    pub(super) supported: SupportedVersions,
+    pub(super) is_preferred_leader: bool,
+    pub(super) comparison: Comparison<M>,
+    pub(super) schemas: Arc<Schemas>,
+    pub(super) old_entries: Arc<OldEntries>,
+    pub(super) addresses: Arc<AddressRecorder<M>>,
+}
+
 impl<M: StateMachine> RequestHandler<M> {
-    pub(super) fn new(
-        node: &NodeHandle<M>,
-        forwarder: &Forwarder,
-        supported: SupportedVersions,
-        comparison: Comparison<M>,
-        schemas: Arc<Schemas>,
-        old_entries: Arc<OldEntries>,
-        addresses: Arc<AddressRecorder<M>>,
-    ) -> Self {
+    pub(super) fn new(node: &NodeHandle<M>, forwarder: &Forwarder, parts: HandlerParts<M>) -> Self {
+        let HandlerParts { supported, is_preferred_leader, comparison, schemas, old_entries, addresses } =
+            parts;
         let comparison = Arc::new(comparison);
         let versions = Versions::new(
             supported,
@@ -60,6 +66,7 @@ impl<M: StateMachine> RequestHandler<M> {
         Self {
             node: node.clone(),
             forwarder: forwarder.clone(),
+            is_preferred_leader,
             admissions: Arc::default(),
             addresses,
             changer: Arc::new(changer),
@@ -68,6 +75,29 @@ impl<M: StateMachine> RequestHandler<M> {
             schemas,
             health: Arc::default(),
         }
+    }
+
+    pub(super) async fn seek_leadership(self: Arc<Self>, files: SideFiles) {
+        self.preference().run(files, || self.states_differ().then_some(Obstacle::Diverged)).await;
+    }
+
+    fn preference(&self) -> Preference<'_, M> {
+        Preference {
+            is_preferred: self.is_preferred_leader,
+            node: &self.node,
+            forwarder: &self.forwarder,
+            encode: |request| Request::Lead(request).encode(Bytes::new()),
+        }
+    }
+
+    fn states_differ(&self) -> bool {
+        self.schemas.problem().is_some() || self.comparison.problem().is_some()
+    }
+
+    async fn serve_lead_request(self: Arc<Self>, request: LeadRequest, responder: Responder) {
+        let response = self.preference().respond(request, self.states_differ()).await;
+        let tail = postcard::to_stdvec(&response).expect("serializing to memory cannot fail").into();
+        responder.send(Verdict::Done { committed: None }, Message { head: Bytes::new(), tail });
     }
 
     async fn change(self: Arc<Self>, change: Change, role: MemberRole, responder: Responder) {
@@ -126,6 +156,7 @@ impl<M: StateMachine> Handler for RequestHandler<M> {
             Some(Request::ChangeLearner(change)) => {
                 drop(tokio::spawn(this.change(change, MemberRole::Learner, responder)));
             }
+            Some(Request::Lead(request)) => drop(tokio::spawn(this.serve_lead_request(request, responder))),
             Some(Request::Moved(id, address)) => {
                 respond(responder, None::<()>);
                 drop(tokio::spawn(async move { this.addresses.record(id, address).await }));

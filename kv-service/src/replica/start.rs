@@ -17,7 +17,7 @@ use super::proof::{Replay, ReplayCheck};
 use super::proposals::Proposer;
 use super::protocol::SupportedVersions;
 use super::replies::Replies;
-use super::requests::RequestHandler;
+use super::requests::{HandlerParts, RequestHandler};
 use super::schemas::{Reflection, Schemas};
 use super::stop::Resources;
 use super::upgrade_snapshot::OldEntries;
@@ -80,15 +80,15 @@ fn launch<M: StateMachine>(
         connector: Arc::clone(&connector),
         local: local.clone(),
     });
-    let requests = Arc::new(RequestHandler::new(
-        &node,
-        &forwarder,
+    let handler_parts = HandlerParts {
         supported,
+        is_preferred_leader: extra.preferred_leader,
         comparison,
         schemas,
         old_entries,
-        Arc::clone(&addresses),
-    ));
+        addresses: Arc::clone(&addresses),
+    };
+    let requests = Arc::new(RequestHandler::new(&node, &forwarder, handler_parts));
     let (wait_reason_tx, waiting) = watch::channel(None);
     let (exit_tags, wait_reason, observed) = (Arc::clone(&tags), waiting.clone(), node.observe());
     let stop_reason = move || wait_reason.borrow().clone().filter(|_| observed.borrow().cluster_id.is_some());
@@ -113,6 +113,7 @@ fn launch<M: StateMachine>(
     let dir = directory.path().to_owned();
     replica.resources.spawn(disk_space::run(StdFs, dir, replica.node().clone(), log_reserve));
     replica.resources.spawn(addresses.run());
+    replica.resources.spawn(requests.seek_leadership(directory.side_files()));
     replica.spawn_checks(replay, snapshot_version);
     replica.spawn_lifecycle_task(&directory, extra.create_at_once, wait_reason_tx);
     Ok(replica)

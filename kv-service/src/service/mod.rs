@@ -29,6 +29,7 @@ pub(crate) mod members;
 mod memory;
 mod metrics;
 mod peers;
+mod preference;
 mod problems;
 mod reads;
 pub(crate) mod removal;

@@ -30,6 +30,7 @@ use crate::limits::{CLAIM_TIMEOUT, PEER_PING_INTERVAL, PEER_STATUS_TIMEOUT};
 use crate::membership::roster::{Applicant, Edit};
 use crate::node::bootstrap::GREETING_TIMEOUT;
 use crate::node::calls::{CallError, Handler, Message, Origin, Responder, Verdict, call_once};
+use crate::node::preference::LeadRequest;
 use crate::node::proposals::Attempt;
 use crate::tasks::workers::spawn;
 
@@ -67,6 +68,8 @@ pub(super) enum PeerRequest {
     Memory,
     /// Like `Forward`, for a tagged write. Requires cluster version 6.
     Propose(Attempt, ForwardedRequest),
+    /// A preferred member asks for leadership. Release 0.1.7 rejects this and all later variants.
+    Lead(LeadRequest),
 }
 
 /// A client's request. The order of the fields is part of the protocol.
@@ -218,6 +221,10 @@ impl Handler for Service {
             Ok(PeerRequest::Memory) if is_member => {
                 reply(began, false)
                     .send(self.response_with(&self.parts.memory.report(self.parts.local.node_id)));
+            }
+            Ok(PeerRequest::Lead(request)) if is_member => {
+                let reply = reply(began + PEER_STATUS_TIMEOUT, false);
+                spawn(async move { reply.send(service.serve_lead_request(request).await) });
             }
             Ok(_) => reply(began, false).send(self.refused(Refusal::NotApplied(Reason::NoMember))),
             Err(_) => {

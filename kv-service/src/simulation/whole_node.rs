@@ -3,7 +3,8 @@
 //! Each node is the `Daemon` of `kvd`, with its service, both client APIs, the leader's tasks, the transport, the log
 //! and the snapshots. Only the machine, the disk and the network are simulated. The [`ledger`] records what the cluster
 //! commits, and the clients compare each response with it. Most scenarios inject random faults while the clients run.
-//! Others test the procedures of a simulated [`operator`], a continuous [`backup`], or replication over [`slow_links`].
+//! Others test the procedures of a simulated [`operator`], a continuous [`backup`], replication over [`slow_links`], or a
+//! [`preferred_leader`].
 //!
 //! `KV_SEEDS=COUNT` or `KV_SEEDS=FIRST..END` selects the seeds. `KV_SCENARIO=TEXT` runs only the seeds whose scenario
 //! name contains `TEXT`. Set `KV_LOG=debug` to print the log when running a single seed.
@@ -19,6 +20,7 @@ mod machine;
 mod network;
 mod node;
 mod operator;
+mod preferred_leader;
 mod replacement;
 mod scenario;
 mod slow_links;
@@ -32,7 +34,9 @@ use std::panic;
 use std::sync::{Mutex, Once};
 
 use ledger::{Summary, Violation};
-use scenario::{IDLE_SCENARIOS, SCENARIOS, SILENT_SCENARIOS, SLOW_LINK_SCENARIOS, Scenario};
+use scenario::{
+    IDLE_SCENARIOS, PREFERENCE_SCENARIOS, SCENARIOS, SILENT_SCENARIOS, SLOW_LINK_SCENARIOS, Scenario,
+};
 use world::World;
 
 use super::store::{on_all_cores, seeds};
@@ -68,9 +72,9 @@ fn run_all(
     seeds: Range<u64>,
     name_filter: &str,
 ) -> BTreeMap<u64, Result<Summary, Violation>> {
-    let mut known = [SCENARIOS, SLOW_LINK_SCENARIOS, SILENT_SCENARIOS, IDLE_SCENARIOS].into_iter().flatten();
+    let known = [SCENARIOS, SLOW_LINK_SCENARIOS, PREFERENCE_SCENARIOS, SILENT_SCENARIOS, IDLE_SCENARIOS];
     assert!(
-        known.any(|scenario| scenario.name.contains(name_filter)),
+        known.into_iter().flatten().any(|scenario| scenario.name.contains(name_filter)),
         "no scenario name contains `{name_filter}`"
     );
     let results = Mutex::new(BTreeMap::new());
@@ -121,6 +125,12 @@ fn assert_each_happened(counts: &BTreeMap<&'static str, u64>, expected: &[&str])
 #[ignore = "slow"]
 fn whole_nodes_keep_writing_on_slow_links() {
     check(SLOW_LINK_SCENARIOS, seeds(6 * SLOW_LINK_SCENARIOS.len() as u64));
+}
+
+#[test]
+#[ignore = "slow"]
+fn whole_nodes_keep_a_preferred_leader() {
+    check(PREFERENCE_SCENARIOS, seeds(PREFERENCE_SCENARIOS.len() as u64));
 }
 
 #[test]

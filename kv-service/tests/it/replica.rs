@@ -8,6 +8,7 @@ mod failures;
 mod large_states;
 mod mistakes;
 mod on_disk;
+mod preferred_leader;
 mod versions;
 
 use std::sync::Arc;

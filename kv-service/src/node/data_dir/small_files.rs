@@ -78,6 +78,8 @@ small_files! {
     Lineage = "lineage",
     /// The election timeout, if the node grants read leases.
     Promise = "promise",
+    /// How often a preferred leader has recently taken over.
+    Takeovers = "takeovers",
     /// The schemas of an application's types, on this node and on the other members.
     Types = "types",
 }
@@ -94,7 +96,7 @@ impl SmallFile {
             // These track a new node's identity setup, which startup either completes or discards.
             Self::Adopted | Self::Restored => transition == Transition::NewNode,
             // These are specific to one cluster, and both a restore and a recovery create a new one.
-            Self::Addresses | Self::Lineage | Self::Diverged | Self::Outlived => {
+            Self::Addresses | Self::Lineage | Self::Diverged | Self::Outlived | Self::Takeovers => {
                 transition == Transition::NewNode
             }
             // These refer to a position in the old log.
@@ -168,7 +170,7 @@ mod tests {
             surviving_files(Transition::NewNode),
             format!(
                 "format- ancestor- recovered- bump- {markers} adopted- restored addresses digest diverged outlived \
-                 lineage promise types {foreign}"
+                 lineage promise takeovers types {foreign}"
             )
         );
         assert_eq!(

@@ -9,6 +9,7 @@ use super::clients::Role::{self, *};
 use super::faults::Fault::{self, *};
 use super::network::NODES;
 use super::operator::{Deployment, OperatorBehaviour};
+use super::preferred_leader::Story;
 use super::slow_links::Load;
 
 pub(super) struct Scenario {
@@ -23,6 +24,8 @@ pub(super) struct Scenario {
     pub(super) backup: Option<Environment>,
     /// If set, this load runs over slow links, and `clients` is unused.
     pub(super) slow_links: Option<Load>,
+    /// If set, this happens to a cluster with a preferred leader, and `clients` is unused.
+    pub(super) preference: Option<Story>,
 }
 
 const ALL_FAULTS: &[Fault] = &[
@@ -42,7 +45,16 @@ const ALL_FAULTS: &[Fault] = &[
 ];
 
 const fn three_node(name: &'static str, faults: &'static [Fault], clients: &'static [Role]) -> Scenario {
-    Scenario { name, nodes: &[3], faults, clients, deployment: None, backup: None, slow_links: None }
+    Scenario {
+        name,
+        nodes: &[3],
+        faults,
+        clients,
+        deployment: None,
+        backup: None,
+        slow_links: None,
+        preference: None,
+    }
 }
 
 const fn with_operator(name: &'static str, etcd_membership: bool, uses_hostnames: bool) -> Scenario {
@@ -59,6 +71,7 @@ const fn with_operator(name: &'static str, etcd_membership: bool, uses_hostnames
         }),
         backup: None,
         slow_links: None,
+        preference: None,
     }
 }
 
@@ -84,6 +97,7 @@ const fn with_backup(name: &'static str, nodes: &'static [usize], environment: E
         deployment: None,
         backup: Some(environment),
         slow_links: None,
+        preference: None,
     }
 }
 
@@ -96,6 +110,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         deployment: None,
         backup: None,
         slow_links: None,
+        preference: None,
     },
     three_node("leases under all faults", ALL_FAULTS, &[Renew, Renew, Abandon]),
     three_node("leases under changing leaders", &[Transfer], &[Renew, Abandon, PatientReader]),
@@ -112,6 +127,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         deployment: None,
         backup: None,
         slow_links: None,
+        preference: None,
     },
     three_node("#13766 crashes under load", &[Kill, LosePower, LoseAllPower], &[Keys, Keys, Keys, Watch]),
     Scenario {
@@ -122,6 +138,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         deployment: None,
         backup: None,
         slow_links: None,
+        preference: None,
     },
     three_node(
         "#14571 a member learns of authentication from a snapshot",
@@ -208,6 +225,20 @@ pub(super) const SLOW_LINK_SCENARIOS: &[Scenario] = &[
     on_slow_links("slow links: a follower misses heartbeats", Load::MissedHeartbeats),
     on_slow_links("slow links: a client uploads", Load::SlowUpload),
     on_slow_links("slow links: a distant client", Load::DistantClient),
+];
+
+const fn with_preference(name: &'static str, story: Story) -> Scenario {
+    Scenario { preference: Some(story), ..three_node(name, &[], &[]) }
+}
+
+/// These scenarios last for minutes, so they run separately with fewer seeds.
+pub(super) const PREFERENCE_SCENARIOS: &[Scenario] = &[
+    with_preference("preferred leader: restarts", Story::Restart),
+    with_preference("preferred leader: a rolling restart of two", Story::RollingRestart),
+    with_preference("preferred leader: a slow disk", Story::SlowDisk),
+    with_preference("preferred leader: a flapping link", Story::FlappingLink),
+    with_preference("preferred leader: a crash loop", Story::CrashLoop),
+    with_preference("preferred leader: an unfit member", Story::Unfit),
 ];
 
 const fn silent(

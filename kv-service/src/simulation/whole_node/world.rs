@@ -17,7 +17,7 @@ use super::network::{NODES, Network, client_address, peer_address};
 use super::node::Node;
 use super::scenario::Scenario;
 use super::target::SimTarget;
-use super::{backup, operator, slow_links};
+use super::{backup, operator, preferred_leader, slow_links};
 use crate::config::Config;
 
 const FAULT_PHASE_DURATION: Duration = Duration::from_secs(16);
@@ -76,12 +76,13 @@ impl World {
         });
         let target = SimTarget::default();
         target.clock.set_true_time(now);
-        for node in &mut nodes {
+        for (number, node) in nodes.iter_mut().enumerate() {
             node.clock = target.clock.fork();
             node.target = target.for_node();
             node.extra.backup_to = scenario.backup.map(|_| "/simulated/target".into());
             node.extra.backup_retention = Some(backup::RETENTION);
             node.extra.upgrade_trial = scenario.faults.contains(&Fault::FinishTrial);
+            node.extra.preferred_leader = scenario.preference.is_some_and(|story| story.is_preferred(number));
             if scenario.clients.contains(&Role::Patient) || scenario.faults.contains(&Fault::SlowElection) {
                 node.config.request_timeout = clients::PATIENT_TIMEOUT;
             }
@@ -120,6 +121,10 @@ impl World {
         self.run_until("the cluster forms", |world| world.leader_term().is_some())?;
         if let Some(load) = self.scenario.slow_links {
             slow_links::run(&mut self, load)?;
+            return Ok(self.ledger.borrow().summary(self.network.trace()));
+        }
+        if let Some(story) = self.scenario.preference {
+            preferred_leader::run(&mut self, story)?;
             return Ok(self.ledger.borrow().summary(self.network.trace()));
         }
         let roles = self.scenario.clients;
