@@ -113,10 +113,11 @@ impl<M: StateMachine> Handler for RequestHandler<M> {
     fn call(self: &Arc<Self>, origin: Origin, request: Message, responder: Responder) -> Submitted {
         let is_member = origin.is_member(&self.node.observe().borrow());
         let this = Arc::clone(self);
-        match postcard::from_bytes(&request.head)
-            .ok()
-            .filter(|request| is_member || matches!(request, Request::Version | Request::Shapes(_)))
-        {
+        // `Moved` is only a hint, and a new member that sends it may not know its cluster yet.
+        let is_allowed = |request: &Request| {
+            is_member || matches!(request, Request::Version | Request::Shapes(_) | Request::Moved(..))
+        };
+        match postcard::from_bytes(&request.head).ok().filter(is_allowed) {
             None => responder.send(Verdict::Retry, Message::default()),
             Some(Request::Version) => {
                 drop(tokio::spawn(async move { respond(responder, Some(this.versions.advertised().await)) }));

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use raft_core::configuration::{Configuration, MemberChange};
 use raft_core::node::NodeHandle;
 use raft_core::state_machine::StateMachine;
@@ -16,6 +17,7 @@ use raft_net::{Dialer, Local};
 use tokio::time::{Instant, timeout};
 
 use crate::node::bootstrap::{GREETING_TIMEOUT, Introduction, MAX_GREETING_TIMEOUT};
+use crate::node::calls::call_once;
 use crate::node::calls::forward::Forwarder;
 use crate::node::reconfiguration::change_members;
 use crate::replica::Address;
@@ -38,7 +40,9 @@ impl<M: StateMachine> AddressRecorder<M> {
         while observed.has_changed().is_ok() {
             let now = observed.borrow_and_update().clone();
             let members = now.configuration.as_deref().map_or(&[][..], Configuration::members);
-            if now.leader.is_none() {
+            if now.leader.is_none() && members.iter().all(|member| member.id != *id) {
+                self.announce_to_list().await;
+            } else if now.leader.is_none() {
                 // A leader that has moved too cannot reach this replica, whose configuration may then be outdated.
                 for member in
                     members.iter().filter(|member| self.forwarder.calls.peers().is_connected(member.id))
@@ -49,6 +53,22 @@ impl<M: StateMachine> AddressRecorder<M> {
                 self.record(*id, address.clone()).await;
             }
             _ = timeout(RETRY_DELAY, observed.changed()).await;
+        }
+    }
+
+    /// A replica that moved after it was added, but before it learned of that, knows only its list of replicas.
+    async fn announce_to_list(&self) {
+        let Local { node_id, peer_address, join, .. } = &self.local;
+        // A replica that lists itself does not wait to be added.
+        if join.contains(peer_address) {
+            return;
+        }
+        let request = Request::Moved(*node_id, peer_address.clone()).encode(Bytes::new());
+        let dialer = Dialer::new(&*self.connector, &self.local, GREETING_TIMEOUT);
+        for address in join {
+            if let Ok(Some(stream)) = dialer.open_stream(address).await {
+                call_once(stream, &request, GREETING_TIMEOUT).await;
+            }
         }
     }
 
@@ -88,6 +108,11 @@ impl<M: StateMachine> AddressRecorder<M> {
         let local = Local { cluster_id: self.node.observe().borrow().cluster_id, ..self.local.clone() };
         let greeting = Dialer::new(&*self.connector, &local, limit).greet(address).await;
         let peer = greeting.map(|greeting| Introduction::from_hello(&greeting.hello));
-        peer.is_ok_and(|peer| peer.id == id && peer.cluster_id == local.cluster_id)
+        // A new member has no cluster until the leader reaches it. A voter without one has forgotten its votes.
+        let members = self.node.observe().borrow().configuration.clone();
+        let may_be_new = members.is_some_and(|members| !members.quorum().contains(id));
+        peer.is_ok_and(|peer| {
+            peer.id == id && (peer.cluster_id == local.cluster_id || may_be_new && peer.cluster_id.is_none())
+        })
     }
 }

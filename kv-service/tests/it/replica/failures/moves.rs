@@ -76,6 +76,21 @@ async fn a_moved_voter_or_learner_changes_only_its_addresses_and_can_move_back()
 }
 
 #[tokio::test]
+async fn a_learner_that_moves_before_its_first_entry_is_found() {
+    let site = TestSite::new(6);
+    let [first, _second, third] = start_cluster(&site).await;
+    // The learner is added through the address at which it listens, and recorded at one that nobody can reach.
+    let learner = site.start(3, "", |_, extra| extra.listen = site.addresses[4].parse().ok()).await;
+    first.add_learner(&site.addresses[4]).await.unwrap();
+    third.execute(&1).await.unwrap();
+    assert_eq!(learner.node().observe().borrow().cluster_id, None);
+
+    let learner = relocate(&site, learner, 3, 5).await;
+    assert_eq!(wait_until_listed(&site, &first, 3, 5).await.role, MemberRole::Learner);
+    assert_eq!(sum(&learner).await, 4);
+}
+
+#[tokio::test]
 async fn all_replicas_move_at_once_with_an_updated_list() {
     let site = TestSite::new(6);
     for replica in start_cluster(&site).await {
