@@ -1,0 +1,224 @@
+//! The replicated application, in two versions, in memory and in a database. It records the id of every command, so its
+//! final state shows how often and in which order the commands were applied.
+
+use std::cell::OnceCell;
+use std::io::{self, Write};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use std::{fs, thread};
+
+use kv_service::replica::{
+    Application, ApplyError, Batch, DatabaseView, DiskApplication, EntryId, OldCommands, OldVersion,
+    SnapshotReader, digest_of,
+};
+use serde::{Deserialize, Serialize};
+use tempfile::NamedTempFile;
+
+use crate::tally::Tally;
+
+/// The number of transactions after which a database writes its file.
+const CHECKPOINT_INTERVAL: u64 = 50;
+
+thread_local! {
+    /// Set on the threads of a run's runtime. A state cannot hold it, because a snapshot replaces the whole state.
+    pub(crate) static DIGEST_DELAY: OnceCell<Arc<DigestDelay>> = const { OnceCell::new() };
+}
+
+/// Delays the next digest of any replica.
+pub(crate) struct DigestDelay {
+    pub(crate) next: Mutex<Option<Duration>>,
+    pub(crate) tally: Arc<Tally>,
+}
+
+impl DigestDelay {
+    pub(crate) fn set(&self, delay: Option<Duration>) {
+        *self.next.lock().expect("no panic holds the lock") = delay;
+    }
+}
+
+fn delay_digest() {
+    let delay = DIGEST_DELAY.with(|delay| delay.get().cloned()).expect("digests run in the runtime");
+    let next = delay.next.lock().expect("no panic holds the lock").take();
+    if let Some(duration) = next {
+        delay.tally.count("slow digests");
+        thread::sleep(duration);
+    }
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) enum Command {
+    Append(u64),
+    /// Version 1 has no such command.
+    NewAppend(u64),
+}
+
+impl Command {
+    pub(crate) const fn id(self) -> u64 {
+        let (Self::Append(id) | Self::NewAppend(id)) = self;
+        id
+    }
+
+    const fn to_old(self) -> Option<u64> {
+        match self {
+            Self::Append(id) => Some(id),
+            Self::NewAppend(_) => None,
+        }
+    }
+}
+
+/// The end of a journal. A read returns the current one, and a write the one that it replaces.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Tail {
+    pub(crate) length: usize,
+    pub(crate) last: Option<u64>,
+}
+
+impl Tail {
+    pub(crate) fn of(ids: &[u64]) -> Self {
+        Self { length: ids.len(), last: ids.last().copied() }
+    }
+}
+
+/// Version 1.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct OldJournal(pub(crate) Vec<u64>);
+
+impl Application for OldJournal {
+    type Command = u64;
+    type Reply = Tail;
+
+    fn apply(&mut self, id: u64) -> Tail {
+        let before = Tail::of(&self.0);
+        self.0.push(id);
+        before
+    }
+
+    fn state_digest(&self, _: u32) -> Option<u64> {
+        delay_digest();
+        digest_of(&self.0)
+    }
+}
+
+/// Version 2.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Journal {
+    pub(crate) ids: Vec<u64>,
+    /// The number of commands that were applied with the rules of version 2.
+    pub(crate) new_commands: u64,
+}
+
+impl Application for Journal {
+    type Command = Command;
+    type Reply = Tail;
+    const VERSION: u32 = 2;
+
+    fn apply(&mut self, command: Command) -> Tail {
+        self.apply_at(Self::VERSION, command)
+    }
+
+    fn apply_at(&mut self, version: u32, command: Command) -> Tail {
+        let before = Tail::of(&self.ids);
+        self.ids.push(command.id());
+        self.new_commands += u64::from(version >= 2);
+        before
+    }
+
+    fn old_version(_: u32) -> Option<OldVersion<Self>> {
+        let old = OldVersion::commands(Command::Append, |command: &Command| command.to_old());
+        Some(old.state(
+            |OldJournal(ids)| Self { ids, new_commands: 0 },
+            |journal: &Self| OldJournal(journal.ids.clone()),
+        ))
+    }
+
+    fn state_digest(&self, version: u32) -> Option<u64> {
+        delay_digest();
+        if version == 1 { digest_of(&self.ids) } else { digest_of(self) }
+    }
+}
+
+/// Keeps a journal in a file. Like a database without fsync, it loses its latest transactions when it is closed.
+pub(crate) struct Database<const VERSION: u32> {
+    pub(crate) journal: Journal,
+    applied: EntryId,
+    transactions: u64,
+    file: PathBuf,
+    /// Set once the replica has started, so that loading its own snapshot does not count.
+    pub(crate) tally: OnceCell<Arc<Tally>>,
+}
+
+impl<const VERSION: u32> Database<VERSION> {
+    pub(crate) fn open(file: PathBuf) -> Self {
+        let (applied, journal) = match fs::read(&file) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => (EntryId::ZERO, Journal::default()),
+            read => postcard::from_bytes(&read.expect("the file is readable")).expect("the file is intact"),
+        };
+        Self { journal, applied, transactions: 0, file, tally: OnceCell::new() }
+    }
+
+    fn checkpoint(&self) -> Result<(), ApplyError> {
+        let mut file = NamedTempFile::new_in(self.file.parent().ok_or("the file has no directory")?)?;
+        file.write_all(&postcard::to_stdvec(&(self.applied, &self.journal))?)?;
+        file.persist(&self.file)?;
+        Ok(())
+    }
+}
+
+impl<const VERSION: u32> DiskApplication for Database<VERSION> {
+    type Command = Command;
+    type Reply = Tail;
+    const VERSION: u32 = VERSION;
+
+    fn applied(&self) -> Result<EntryId, ApplyError> {
+        Ok(self.applied)
+    }
+
+    fn apply(&mut self, batch: Batch<Command>) -> Result<Vec<Tail>, ApplyError> {
+        if batch.previous != self.applied {
+            return Err("the batch does not follow the stored entry".into());
+        }
+        let commands = batch.commands.into_iter();
+        let replies = commands.map(|(version, command)| self.journal.apply_at(version, command)).collect();
+        self.applied = batch.last;
+        self.transactions += 1;
+        if self.transactions.is_multiple_of(CHECKPOINT_INTERVAL) {
+            self.checkpoint()?;
+        }
+        Ok(replies)
+    }
+
+    fn freeze(&self) -> Result<DatabaseView, ApplyError> {
+        let journal = self.journal.clone();
+        let applied = self.applied;
+        Ok(Box::new(move |snapshot| {
+            snapshot.record(&journal.ids)?;
+            if snapshot.version() >= 2 {
+                snapshot.record(&journal.new_commands)?;
+            }
+            Ok(applied)
+        }))
+    }
+
+    fn freeze_canonical(&self) -> Result<Option<DatabaseView>, ApplyError> {
+        let view = self.freeze()?;
+        Ok(Some(Box::new(move |snapshot| {
+            delay_digest();
+            view(snapshot)
+        })))
+    }
+
+    fn restore(&mut self, snapshot: &mut SnapshotReader<'_>) -> Result<(), ApplyError> {
+        self.journal.ids = snapshot.record()?.ok_or("the snapshot is empty")?;
+        self.journal.new_commands = snapshot.record()?.unwrap_or(0);
+        self.applied = snapshot.finish()?;
+        if let Some(tally) = self.tally.get() {
+            tally.count("snapshots installed in a database");
+        }
+        self.checkpoint()
+    }
+
+    fn old_version(_: u32) -> Option<OldCommands<Command>> {
+        Some(OldCommands::new(|old| old, |command: &Command| command.to_old().map(Command::Append)))
+    }
+}
