@@ -14,7 +14,7 @@ pub(crate) use planting::plant;
 /// The crates whose seeded bugs must be detected by the Raft simulator.
 pub(crate) const RAFT_CRATES: [&str; 3] = ["raft-core", "raft-log", "raft-snapshot"];
 
-/// The crates whose seeded bugs must be detected by the full-node simulation.
+/// The crates whose seeded bugs must be detected by the full-node simulation, or by the fault test of `Replica`.
 pub(crate) const SERVICE_CRATES: [&str; 2] = ["kv-service", "raft-net"];
 
 /// Path of a crate's catalogue, relative to the workspace root.
@@ -34,6 +34,13 @@ pub(crate) struct Bug {
     /// Limits the full-node simulation to scenarios whose name contains this string. Empty means all.
     pub(crate) scenario: String,
     pub(crate) edits: Vec<Edit>,
+}
+
+impl Bug {
+    /// Whether the bug is in the module `replica`, which the full-node simulation does not run.
+    pub(crate) fn is_in_replica(&self) -> bool {
+        self.edits.iter().all(|edit| edit.file.starts_with("replica/"))
+    }
 }
 
 /// A search-and-replace edit at one place in the source. The search ignores white space.

@@ -1,4 +1,5 @@
 //! Checks with `porcupine-rs` that each key in the file from `cargo xtask chaos --history FILE` is linearizable.
+//! The test `replica_faults` writes the same format to `KV_HISTORY`, with one key for each seed.
 //!
 //! As a control, the checker must reject the same history once it includes the run's serializable reads, some of which
 //! are stale.

@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-/// One call's part on one key: a line that `kv-service/chaos/export.rs` has written.
+/// One call's part on one key: a line that `kv-service/chaos/export.rs` or the test `replica_faults` has written.
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct Call {
     pub(crate) key: String,

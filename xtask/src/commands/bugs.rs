@@ -32,7 +32,7 @@ pub(crate) struct Args {
     /// Try the seeds recorded in docs/seeded-bugs.md first
     #[arg(long)]
     quick: bool,
-    /// Plant the bugs of kv-service and raft-net instead, and simulate whole nodes
+    /// Plant the bugs of kv-service and raft-net instead, and run whole nodes or replicas
     #[arg(long, conflicts_with_all = ["quick", "table"])]
     service: bool,
 }
@@ -50,6 +50,20 @@ simulator then runs seeds from 0 on until a check fails. If the bug is in a stor
 * *Steps* is the length of the shortest execution that breaks a rule. `cargo xtask explore` finds it for some bugs. Most others need
   leases, snapshots, corruption or time, which the exploration does not cover.
 
+";
+
+/// Follows the table. It has no seeds, because runs in real time do not repeat exactly.
+const REPLICA_SECTION: &str = "
+## The library's replicas
+
+`cargo xtask bugs --service` plants the bugs in `kv-service/tests/seeded-bugs.txt`. The
+[fault test of `Replica`](evidence.md#the-librarys-replicas) must detect those in `kv-service/src/replica`, and the whole-node simulation the others.
+
+| bug | effect | noticed by |
+|---|---|---|
+| replica-appends-resent-command | The leader appends a forwarded command again when its response was lost. | ExactlyOnce |
+| replica-follower-skips-barrier | A follower serves a linearizable read from its own state. | Linearizable |
+| replica-refuses-command-in-doubt | `execute` returns a definite error for a command that may commit. | NeverApplied |
 ";
 
 /// The results for one bug.
@@ -95,7 +109,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         print!("{}", render_table(&results));
     }
     if let Some(path) = &args.table {
-        let table = format!("{INTRODUCTION}{}", render_table(&results));
+        let table = format!("{INTRODUCTION}{}{REPLICA_SECTION}", render_table(&results));
         std::fs::write(path, table).with_context(|| format!("cannot write {}", path.display()))?;
     }
     for BugResult { planted: PlantedBug { bug, .. }, detection, .. } in &missed {

@@ -61,6 +61,8 @@ enum Step {
     Consensus,
     /// Randomised: simulate the store and whole nodes
     Nodes,
+    /// Randomised: inject faults into the library's replicas, and check their histories with Porcupine
+    Replicas,
     /// Randomised: send generated input to running binaries
     Input,
     /// Randomised: compare kvd with etcd
@@ -78,7 +80,7 @@ impl Step {
 
     /// Whether the step takes a seed range rather than a duration, and so must be repeated until its time is up.
     const fn has_rounds(self) -> bool {
-        matches!(self, Self::Consensus | Self::Nodes)
+        matches!(self, Self::Consensus | Self::Nodes | Self::Replicas)
     }
 
     /// The shell commands for one round (repetition) of the step. For a step that takes a seed range, `round` selects
@@ -127,6 +129,7 @@ impl Step {
                 format!("KV_SEEDS={} {service} --lib simulation::store", seeds(100)),
                 format!("KV_SEEDS={} {service} --lib whole_nodes_keep", seeds(200)),
             ],
+            Self::Replicas => replica_commands(&seeds(100), seed),
             Self::Input => {
                 vec![format!("KV_FUZZ_SEED={seed} KV_FUZZ_SECONDS={seconds} {service} --test it fuzz::")]
             }
@@ -179,6 +182,16 @@ impl Step {
     }
 }
 
+/// Each round overwrites the history of the previous one, which has passed.
+fn replica_commands(seeds: &str, first_seed: u64) -> Vec<String> {
+    let history = format!("\"${{CARGO_TARGET_DIR:-$PWD/target}}/replica-history-{first_seed}.jsonl\"");
+    let test = "cargo xtask test --slow -p kv-service -- --test replica_faults -- --nocapture";
+    vec![
+        format!("KV_SEEDS={seeds} KV_HISTORY={history} {test}"),
+        format!("cargo run --manifest-path xtask/porcupine/Cargo.toml -- {history}"),
+    ]
+}
+
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let steps = if args.only.is_empty() { Step::value_variants() } else { &args.only };
     let seed = u64::from(args.seed.unwrap_or_else(fuzz::fresh_seed));
@@ -214,7 +227,9 @@ mod tests {
     #[test]
     fn xtask_accepts_the_commands_of_each_step() {
         for line in Step::value_variants().iter().flat_map(|step| step.commands(7, 0, 10)) {
-            if let Some((_, words)) = line.split_once("cargo ").filter(|_| !line.starts_with("cargo test")) {
+            if let Some((_, words)) =
+                line.split_once("cargo ").filter(|(_, words)| words.starts_with("xtask"))
+            {
                 assert!(crate::Cli::try_parse_from(words.split(' ')).is_ok(), "{line}");
             }
         }

@@ -19,6 +19,12 @@ const BUG_ENV_VAR: &str = "SEEDED_BUG";
 /// Appended to each copied crate's version, so that cargo does not confuse its artifacts with the original's.
 const VERSION_SUFFIX: &str = "+seeded";
 
+/// The test target of kv-service that must detect the bugs in its module `replica`.
+const REPLICA_TEST: &str = "replica_faults";
+
+/// Limits the search for such a bug, because the seeds of that test run in real time.
+const MAX_REPLICA_SEEDS: u64 = 100;
+
 /// The built copy of the crates.
 #[derive(Debug)]
 pub(crate) struct SeededBuild {
@@ -47,12 +53,17 @@ impl SeededBuild {
         )
     }
 
-    /// Like [`build`](Self::build), for the unit tests of kv-service.
+    /// Like [`build`](Self::build), for the unit tests of kv-service and the fault test of `Replica`.
     ///
     /// # Errors
     /// The errors of [`build`](Self::build).
     pub(crate) fn build_service() -> Result<Self> {
-        Self::build_crates(&SERVICE_CRATES, "seeded-service", "test", &["--lib", "--no-run"])
+        Self::build_crates(
+            &SERVICE_CRATES,
+            "seeded-service",
+            "test",
+            &["--lib", "--test", REPLICA_TEST, "--no-run"],
+        )
     }
 
     fn build_crates(
@@ -87,6 +98,11 @@ impl SeededBuild {
     /// Returns the command that simulates a range of seeds with the given bug enabled. The simulator prints `RULE after
     /// COUNT seeds` if a check fails.
     pub(crate) fn simulator(&self, planted: &PlantedBug, Range { start, end }: Range<u64>) -> Command {
+        if planted.bug.is_in_replica() {
+            let mut command = self.program(REPLICA_TEST, planted);
+            command.env("KV_SEEDS", format!("{start}..{}", end.min(start + MAX_REPLICA_SEEDS)));
+            return command;
+        }
         let is_service = SERVICE_CRATES.contains(&planted.crate_name);
         let mut command = self.program(if is_service { "kv_service" } else { "sim" }, planted);
         match is_service {
