@@ -110,7 +110,7 @@ impl Dice {
         Fault::SlowDigest { target: self.target(), takes: self.millis(2000..3000) }
     }
 
-    fn faults(&mut self) -> Vec<(Duration, Fault)> {
+    fn faults(&mut self, upgrades_early: bool) -> Vec<(Duration, Fault)> {
         let mut faults = vec![Fault::Resets; 3];
         faults.push(self.slow_digest());
         for target in [Target::Leader, self.target()] {
@@ -126,15 +126,15 @@ impl Dice {
         }
         let mut timed: Vec<_> =
             faults.into_iter().map(|fault| (self.millis(0..FAULT_MILLIS), fault)).collect();
-        timed.extend(self.upgrade());
+        timed.extend(self.upgrade(upgrades_early));
         timed.sort_by_key(|(at, _)| *at);
         timed
     }
 
     /// An upgrade that ends early lets the version rise during the faults. After a late one, no further fault can
     /// free a rise that is stuck. Either way, the first attempt to raise the version meets a slow digest.
-    fn upgrade(&mut self) -> Vec<(Duration, Fault)> {
-        let last = self.pick(&[FAULT_MILLIS / 4, FAULT_MILLIS]);
+    fn upgrade(&mut self, is_early: bool) -> Vec<(Duration, Fault)> {
+        let last = if is_early { FAULT_MILLIS / 4 } else { FAULT_MILLIS };
         let times = [self.millis(0..last), self.millis(0..last), Duration::from_millis(last)];
         let restart = |(founder, at)| (at, self.outage(Target::Replica(founder), Restart::Upgraded));
         let mut timed: Vec<_> = times.into_iter().enumerate().map(restart).collect();
@@ -153,13 +153,14 @@ impl Dice {
 }
 
 impl Schedule {
+    /// Any four consecutive seeds combine both kinds of replica with both an early and a late upgrade.
     pub(crate) fn new(seed: u64) -> Self {
         let mut dice = Dice(StdRng::seed_from_u64(seed));
         Self {
             seed,
             is_on_disk: seed % 2 == 1,
             timeouts: std::array::from_fn(|_| Duration::from_millis(dice.pick(&[700, 2000, 10_000]))),
-            faults: dice.faults(),
+            faults: dice.faults(seed % 4 < 2),
             changes: dice.changes(),
         }
     }
