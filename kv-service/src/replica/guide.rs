@@ -4,6 +4,7 @@
 //! [compare-databases]: database#compare-the-replicas
 //! [benchmarks]: #elsewhere-in-the-repository
 //! [startup]: #elsewhere-in-the-repository
+//! [evidence]: #elsewhere-in-the-repository
 //! [preferred]: #elsewhere-in-the-repository
 //! [retention]: #elsewhere-in-the-repository
 //! [certificates]: #elsewhere-in-the-repository
@@ -21,6 +22,7 @@
 //! | topic | path in the repository |
 //! |---|---|
 //! | benchmarks | `docs/performance.md` |
+//! | tests | `docs/evidence.md` |
 //! | cluster membership | `docs/members.md` |
 //! | preferred leaders | `docs/members-reference.md` |
 //! | log retention | `docs/sizing.md` |
