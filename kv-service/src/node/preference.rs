@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 use super::calls::forward::Forwarder;
 use super::calls::{Message, Verdict};
 use super::data_dir::{SideFiles, SmallFile};
-use backoff::{Backoff, CHECK_INTERVAL};
+use backoff::{Backoff, CHECK_INTERVAL, FIRST_WAIT};
 
 /// The minimum interval between log lines that explain why the member does not lead.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
@@ -56,6 +56,8 @@ pub(crate) enum Obstacle {
     Busy,
     #[error("it cannot reach a member that the leader reaches")]
     Partitioned,
+    #[error("it cannot write the file `takeovers` in its data directory")]
+    Unrecorded,
 }
 
 /// Both sides of the protocol. Every member responds, whether or not it is preferred.
@@ -107,12 +109,16 @@ impl<M: StateMachine> Preference<'_, M> {
 
     /// Seeks leadership until the node stops. Returns at once if the node is not preferred. `local_obstacle` reports what
     /// Raft does not know: a divergence, or a shortage of memory.
-    pub(crate) async fn run(self, files: SideFiles, local_obstacle: impl Fn() -> Option<Obstacle>) {
+    pub(crate) async fn run<F: Future<Output = Option<Obstacle>>>(
+        self,
+        files: SideFiles,
+        local_obstacle: impl Fn() -> F,
+    ) {
         if !self.is_preferred {
             return;
         }
         let mut backoff = Backoff::new(files.load(SmallFile::Takeovers).unwrap_or_default());
-        let mut reporter = Reporter { reported: None, due_at: Instant::now() + REPORT_INTERVAL };
+        let mut reporter = Reporter { reported: None, due_at: Instant::now() + FIRST_WAIT };
         let mut earlier_commit = LogIndex::ZERO;
         while let Some(status) = self.node.status().await {
             let raft = status.raft;
@@ -123,7 +129,7 @@ impl<M: StateMachine> Preference<'_, M> {
                 let is_corrupt = !raft.may_vote || raft.first_hole.is_some() || raft.has_lost_snapshot();
                 let has_bad_disk = is_corrupt || raft.disk_is_full || raft.disk_hangs;
                 let is_behind = status.applied.index < earlier_commit;
-                let obstacle = has_bad_disk.then_some(Obstacle::Disk).or_else(&local_obstacle);
+                let obstacle = has_bad_disk.then_some(Obstacle::Disk).or(local_obstacle().await);
                 let result = match obstacle.or_else(|| is_behind.then_some(Obstacle::Slow)) {
                     Some(obstacle) => Err(obstacle),
                     None => self.try_to_lead(&mut backoff, &files).await,
@@ -155,8 +161,9 @@ impl<M: StateMachine> Preference<'_, M> {
         // Count the takeover before it happens, because leading may be what crashes this node.
         let takeovers = backoff.takeovers().saturating_add(1);
         files.update(SmallFile::Takeovers, Some(takeovers)).await;
-        if files.load(SmallFile::Takeovers) != Some(takeovers) {
-            return Err(Obstacle::Disk);
+        if !files.try_load(SmallFile::Takeovers).is_ok_and(|stored| stored == Some(takeovers)) {
+            *backoff = Backoff::new(takeovers);
+            return Err(Obstacle::Unrecorded);
         }
         tracing::info!(%leader, "requesting leadership, because this node is a preferred leader");
         if let Some(Err(refusal)) = self.ask(leader, LeadRequest::Transfer(id)).await {
@@ -190,14 +197,29 @@ struct Reporter {
 
 impl Reporter {
     fn report(&mut self, result: Result<(), Obstacle>) {
-        if Instant::now() < self.due_at {
-            return;
-        }
-        self.due_at = Instant::now() + REPORT_INTERVAL;
         if let Err(obstacle) = result
+            && Instant::now() >= self.due_at
             && self.reported.replace(obstacle) != Some(obstacle)
         {
-            tracing::info!("this node is a preferred leader, but does not take over: {obstacle}");
+            self.due_at = Instant::now() + REPORT_INTERVAL;
+            tracing::info!("this node is a preferred leader, but cannot take over yet: {obstacle}");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_obstacle_that_shows_at_only_some_checks_is_reported() {
+        let mut reporter = Reporter { reported: None, due_at: Instant::now() };
+        reporter.report(Ok(()));
+        reporter.report(Err(Obstacle::Partitioned));
+        reporter.report(Err(Obstacle::Slow));
+        assert_eq!(reporter.reported, Some(Obstacle::Partitioned));
+        sleep(REPORT_INTERVAL).await;
+        reporter.report(Err(Obstacle::Slow));
+        assert_eq!(reporter.reported, Some(Obstacle::Slow));
     }
 }

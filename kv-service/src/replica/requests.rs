@@ -1,5 +1,6 @@
 //! The server side of `protocol`: handles forwarded commands, membership changes and other requests from peers.
 
+use std::future::ready;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -78,7 +79,7 @@ impl<M: StateMachine> RequestHandler<M> {
     }
 
     pub(super) async fn seek_leadership(self: Arc<Self>, files: SideFiles) {
-        self.preference().run(files, || self.states_differ().then_some(Obstacle::Diverged)).await;
+        self.preference().run(files, || ready(self.states_differ().then_some(Obstacle::Diverged))).await;
     }
 
     fn preference(&self) -> Preference<'_, M> {

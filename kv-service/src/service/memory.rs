@@ -48,9 +48,7 @@ impl Service {
                 poller.wait(MIN_POLL_INTERVAL, false).await;
                 continue;
             }
-            let responses = self.call_members(&PeerRequest::Memory).await.into_iter();
-            let others = responses.filter_map(|response| decode_head(&decode_response(response)?.data).ok());
-            reports.update(others.chain([memory.report(id)]));
+            self.update_reports(&mut reports).await;
             let members = self.observed.borrow().configuration.clone();
             let store = memory.activity().memory.footprint();
             if let Some(members) = members {
@@ -78,6 +76,29 @@ impl Service {
             )
             .await;
         }
+    }
+
+    async fn update_reports(&self, reports: &mut Reports) {
+        let responses = self.call_members(&PeerRequest::Memory).await.into_iter();
+        let others = responses.filter_map(|response| decode_head(&decode_response(response)?.data).ok());
+        reports.update(others.chain([self.parts.memory.report(self.parts.local.node_id)]));
+    }
+
+    /// Whether this node, as the leader, would hold back writes or hand leadership to a member with more memory.
+    /// Pressure alone proves neither, because it is normal on a node whose history fills its memory.
+    pub(super) async fn lacks_memory_to_lead(&self) -> bool {
+        let memory = &self.parts.memory;
+        if memory.is_too_small() || memory.is_at_ceiling() {
+            return true;
+        }
+        if !memory.is_under_pressure() {
+            return false;
+        }
+        let mut reports = Reports::default();
+        self.update_reports(&mut reports).await;
+        let local = memory.report(self.parts.local.node_id);
+        let members = self.observed.borrow().configuration.clone();
+        members.is_some_and(|members| reports.successor(&members, local).is_some())
     }
 
     /// Estimates the memory needed to finish loading the snapshot and applying the log.

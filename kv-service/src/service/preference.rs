@@ -10,17 +10,14 @@ use crate::store::Store;
 
 impl Service {
     pub(crate) async fn seek_leadership(&self) {
-        let memory = &self.parts.memory;
-        let local_obstacle = || {
-            if self.has_difference() {
-                Some(Obstacle::Diverged)
-            } else if memory.is_under_pressure() || memory.is_at_ceiling() || memory.is_too_small() {
-                Some(Obstacle::Memory)
-            } else {
-                None
-            }
-        };
-        self.preference().run(self.parts.files.clone(), local_obstacle).await;
+        self.preference().run(self.parts.files.clone(), || self.obstacle_to_leading()).await;
+    }
+
+    async fn obstacle_to_leading(&self) -> Option<Obstacle> {
+        if self.has_difference() {
+            return Some(Obstacle::Diverged);
+        }
+        self.lacks_memory_to_lead().await.then_some(Obstacle::Memory)
     }
 
     pub(super) async fn serve_lead_request(&self, request: LeadRequest) -> ServiceResponse {

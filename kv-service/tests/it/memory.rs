@@ -188,6 +188,29 @@ async fn a_small_majority_limits_a_large_leader() {
 
 #[tokio::test]
 #[ignore = "slow"]
+async fn a_preferred_member_under_memory_pressure_leads_unless_the_others_have_more() {
+    let mut cluster = Cluster::start_with(3, &["--memory-limit=1GiB"]);
+    cluster.settle().await;
+    write(&cluster.client(), 0..60, 1).await;
+    cluster.nodes[0].flags.push("--preferred-leader".to_owned());
+    restart_with_limit(&mut cluster, 0, 128);
+    cluster.nodes[0].wait_for_log("cannot take over yet: it is short of memory").await;
+    for node in [1, 2] {
+        restart_with_limit(&mut cluster, node, 128);
+        cluster.settle().await;
+    }
+    eventually("the preferred member requests leadership", async || {
+        // It may have won one of the elections.
+        if cluster.leader().await == 0 {
+            drop(cluster.client().move_leader(None).await);
+        }
+        cluster.nodes[0].log().contains("requesting leadership").then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
 async fn a_small_leader_hands_over_and_waits_without_an_alarm_until_it_has_more_memory() {
     let mut cluster = Cluster::start_with(3, &["--memory-limit=1GiB"]);
     cluster.settle().await;

@@ -9,7 +9,7 @@ use super::Obstacle;
 
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-const FIRST_WAIT: Duration = Duration::from_secs(10);
+pub(super) const FIRST_WAIT: Duration = Duration::from_secs(10);
 
 /// The longest wait is about 21 minutes. It is shorter than [`QUIET_PERIOD`], so a member that fails only as the leader
 /// keeps that wait.
