@@ -13,7 +13,8 @@ tokio::task_local! {
 
 /// Runs `call` with its own timeout, which may be shorter or longer than
 /// [`ExtraOptions::timeout`](super::ExtraOptions::timeout). Unlike with `tokio::time::timeout`, a call that runs out of
-/// time returns its usual error, which says whether it may have taken effect.
+/// time returns its usual error, which says whether it may have taken effect. A command that was not sent in time fails
+/// with [`NotLeader`](super::ProposeError::NotLeader).
 ///
 /// ```
 /// # use kv_service::replica::{Application, ProposeError, Replica, Simple, with_call_timeout};

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::protocol::Request;
 use super::versions::Versions;
-use super::{Difference, ReadError, Replica, lock};
+use super::{Difference, ReadError, Replica, deadline, lock};
 use crate::node::bootstrap::RecoveredLearner;
 use crate::node::calls::forward::Forwarder;
 use crate::node::health::{NetworkFault, Problem, ProblemKind, StallDetector, stall_timeout};
@@ -237,10 +237,15 @@ impl<M: StateMachine> Replica<M> {
     ///
     /// # Errors
     /// [`CompareError`]. The call may exceed [`ExtraOptions::timeout`](super::ExtraOptions::timeout) to finish a running
-    /// digest.
+    /// digest, but not the timeout of [`with_call_timeout`](super::with_call_timeout).
     pub async fn compared(&self) -> Result<(), CompareError> {
         let deadline = self.proposer.deadline();
         self.proposer.read(Consistency::Linearizable, |_, _| ()).await.map_err(CompareError::Unavailable)?;
+        let timed_out = || CompareError::Incomplete("timed out waiting for the state digests".to_owned());
+        deadline::limit(self.compare_until(deadline)).await.ok_or_else(timed_out)?
+    }
+
+    async fn compare_until(&self, deadline: Instant) -> Result<(), CompareError> {
         let checked = self.comparison.replay_check.wait_checked();
         self.exit.unless_stopped(checked).await.map_err(CompareError::Unavailable)?;
         _ = timeout_at(deadline, self.schemas.wait_exchanged()).await;

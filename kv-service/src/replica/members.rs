@@ -112,17 +112,18 @@ impl<M: StateMachine> Replica<M> {
     ) -> Result<(), MemberError> {
         let examined = self.exit.unless_stopped(deadline::limit(self.examine_new_member(address))).await;
         let Some(examined) = examined.map_err(MemberError::Unavailable)? else {
-            let reason = format!("no replica answers at {address} in time; start the new replica first");
+            let reason = format!(
+                "timed out while checking the replica at {address}, so nothing has changed: make sure that it runs, and \
+                 try again with a longer timeout"
+            );
             return Err(MemberError::Refused(reason));
         };
         let (new, current) = examined?;
         let (id, name) = (new.id, new.name.clone());
-        if members.member_named(&name).is_some_and(|member| member.id != id && Some(member.id) != old) {
-            let reason = format!(
-                "{name} is the name of another member; if that member has lost its data directory, use \
-                 replace_member"
-            );
-            return Err(MemberError::Refused(reason));
+        if let Some(other) =
+            members.member_named(&name).filter(|other| other.id != id && Some(other.id) != old)
+        {
+            return Err(MemberError::Refused(explain_name_conflict(other, &new)));
         }
         if target_role == MemberRole::Learner && current.quorum().contains(id) {
             return Err(MemberError::Refused(format!(
@@ -276,4 +277,19 @@ fn id_of(members: &Configuration, name: &str) -> Result<NodeId, MemberError> {
         let names: Vec<_> = members.members().iter().map(|member| member.name.as_str()).collect();
         MemberError::Refused(format!("no member has the name {name} (members: {})", names.join(", ")))
     })
+}
+
+/// A member that has moved keeps its name, which by default is its old address. Replacing it could evict a healthy member.
+fn explain_name_conflict(other: &Member, new: &NewMember) -> String {
+    let Member { name, peer_address, .. } = other;
+    if *peer_address == new.address {
+        format!(
+            "{name} is the name of another member; if that member has lost its data directory, use replace_member"
+        )
+    } else {
+        format!(
+            "{name} is the name of another member, at {peer_address}; set `Options::name` on the new replica, or use \
+             replace_member if that member is gone for good"
+        )
+    }
 }

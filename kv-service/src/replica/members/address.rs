@@ -25,6 +25,9 @@ use crate::replica::protocol::Request;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// The delay doubles up to this while the leader keeps the recorded address, as it does for a member behind a proxy.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(16);
+
 pub(in crate::replica) struct AddressRecorder<M: StateMachine> {
     pub(in crate::replica) node: NodeHandle<M>,
     pub(in crate::replica) forwarder: Forwarder,
@@ -37,6 +40,7 @@ impl<M: StateMachine> AddressRecorder<M> {
     pub(in crate::replica) async fn run(self: Arc<Self>) {
         let Local { node_id: id, peer_address: address, .. } = &self.local;
         let mut observed = self.node.observe();
+        let mut delay = RETRY_DELAY;
         while observed.has_changed().is_ok() {
             let now = observed.borrow_and_update().clone();
             let members = now.configuration.as_deref().map_or(&[][..], Configuration::members);
@@ -52,7 +56,12 @@ impl<M: StateMachine> AddressRecorder<M> {
             } else if members.iter().any(|member| member.id == *id && member.peer_address != *address) {
                 self.record(*id, address.clone()).await;
             }
-            _ = timeout(RETRY_DELAY, observed.changed()).await;
+            let has_changed = timeout(delay, observed.changed()).await.is_ok();
+            delay = if has_changed || now.leader.is_none() {
+                RETRY_DELAY
+            } else {
+                MAX_RETRY_DELAY.min(2 * delay)
+            };
         }
     }
 

@@ -91,6 +91,17 @@ async fn a_learner_that_moves_before_its_first_entry_is_found() {
 }
 
 #[tokio::test]
+async fn a_new_replica_at_a_freed_address_is_told_where_its_namesake_has_moved() {
+    let site = TestSite::new(4);
+    let [first, _second, third] = start_cluster(&site).await;
+    let _moved = relocate(&site, third, 2, 3).await;
+    wait_until_listed(&site, &first, 2, 3).await;
+    let _new = site.start(2, "new", |_, _| {}).await;
+    let refusal = first.add_member(&site.addresses[2]).await.unwrap_err().to_string();
+    assert!(refusal.contains(&format!("at {}; set `Options::name`", site.addresses[3])), "{refusal}");
+}
+
+#[tokio::test]
 async fn all_replicas_move_at_once_with_an_updated_list() {
     let site = TestSite::new(6);
     for replica in start_cluster(&site).await {

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use kv_service::replica::{
-    Application, Consistency, ExtraOptions, OldVersion, Options, ProposeError, Replica, Simple,
+    Application, CompareError, Consistency, ExtraOptions, OldVersion, Options, ProposeError, Replica, Simple,
+    with_call_timeout,
 };
 use serde::{Deserialize, Serialize, Serializer};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
@@ -296,4 +297,18 @@ async fn only_a_member_that_is_down_is_reported_as_absent() {
     assert!(!problem.contains("remove"), "{problem}");
     drop(blocker);
     wait_for_upgrade(&replicas[0]).await;
+}
+
+#[tokio::test]
+async fn a_call_timeout_ends_the_wait_for_a_slow_digest() {
+    let site = TestSite::new(3);
+    let slow = Sum { digest_time: Duration::from_secs(2), ..Sum::default() };
+    let states = [Sum::default(), Sum::default(), slow].into_iter().enumerate();
+    let replicas = join_all(states.map(|(at, state)| start(&site, at, state, |_| {}))).await;
+    replicas[0].execute(&1).await.unwrap();
+    let compared = with_call_timeout(Duration::from_millis(500), replicas[0].compared()).await;
+    assert!(
+        matches!(compared, Err(CompareError::Incomplete(_) | CompareError::Unavailable(_))),
+        "{compared:?}"
+    );
 }
