@@ -2,12 +2,14 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
+use std::time::Duration;
 
 use kv_client::Client;
 use kv_client::etcd::etcdserverpb::request_op::Request;
 use kv_client::etcd::etcdserverpb::{PutResponse, TxnResponse};
 use kv_client::grpc::Grpc;
 use raft_net::connector::TcpConnector;
+use tokio::time::sleep;
 
 use crate::cluster::{Cluster, eventually, kvd};
 use crate::http;
@@ -188,25 +190,36 @@ async fn a_small_majority_limits_a_large_leader() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_preferred_member_under_memory_pressure_leads_unless_the_others_have_more() {
-    let mut cluster = Cluster::start_with(3, &["--memory-limit=1GiB"]);
+async fn a_preferred_member_takes_over_although_history_fills_every_members_memory() {
+    let mut cluster = Cluster::start_with(3, &["--memory-limit=128MiB"]);
     cluster.settle().await;
-    write(&cluster.client(), 0..60, 1).await;
-    cluster.nodes[0].flags.push("--preferred-leader".to_owned());
-    restart_with_limit(&mut cluster, 0, 128);
-    cluster.nodes[0].wait_for_log("cannot take over yet: it is short of memory").await;
-    for node in [1, 2] {
-        restart_with_limit(&mut cluster, node, 128);
-        cluster.settle().await;
+    let client = cluster.client_through(&[1, 2]);
+    for round in 0..5 {
+        write(&client, 0..24, round).await;
     }
+    cluster.nodes[0].restart_with(&["--preferred-leader"]);
     eventually("the preferred member requests leadership", async || {
-        // It may have won one of the elections.
+        write(&client, 0..1, 0).await;
+        // It may have won an election.
         if cluster.leader().await == 0 {
-            drop(cluster.client().move_leader(None).await);
+            drop(client.move_leader(None).await);
         }
+        sleep(Duration::from_millis(200)).await;
         cluster.nodes[0].log().contains("requesting leadership").then_some(())
     })
     .await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_preferred_member_that_cannot_hold_the_store_stays_a_follower() {
+    let mut cluster = Cluster::start_with(3, &["--memory-limit=1GiB"]);
+    cluster.settle().await;
+    write(&cluster.client(), 0..140, 1).await;
+    cluster.nodes[0].flags.push("--preferred-leader".to_owned());
+    restart_with_limit(&mut cluster, 0, 128);
+    cluster.nodes[0].wait_for_log("cannot take over yet: it is short of memory").await;
+    assert!(!cluster.nodes[0].log().contains("requesting leadership"));
 }
 
 #[tokio::test]
