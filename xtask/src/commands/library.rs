@@ -51,6 +51,7 @@ pub(crate) fn run() -> Result<ExitCode> {
     );
     test_failover(&bank)?;
     test_shared_port(&dependencies)?;
+    test_readme()?;
 
     released::test_library_upgrade(&bank, &with_production_snippets(source, &guide)?)?;
     recipes::run(&bank)?;
@@ -128,6 +129,17 @@ fn test_shared_port(dependencies: &str) -> Result<()> {
     let is_expected = output.contains("from a snapshot: 5") && output.contains("write again: 7");
     ensure!(is_expected, "the example shared_port printed unexpected output: {output}");
     Ok(())
+}
+
+/// Runs the README's example as pasted. It asserts its own results.
+fn test_readme() -> Result<()> {
+    let root = workspace::root();
+    let readme = fs::read_to_string(root.join("README.md")).context("cannot read README.md")?;
+    let dependencies = code_blocks(&readme, "toml Cargo.toml").concat();
+    let example =
+        Crate::new("counter", &dependencies.replace("REPOSITORY", &format!("file://{}", root.display())))?;
+    fs::write(example.dir.join("src/main.rs"), code_blocks(&readme, "rust src/main.rs").concat())?;
+    command::run(&mut example.cargo(["run"]))
 }
 
 fn test_failover(bank: &Crate) -> Result<()> {
