@@ -21,7 +21,7 @@ jobs:
       CARGO_INCREMENTAL: 0
       CARGO_PROFILE_DEV_DEBUG: false
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           # The upgrade tests build the releases from the history.
           fetch-depth: 0
@@ -35,7 +35,7 @@ jobs:
         run: cargo xtask campaign --minutes 120 | tee target/campaign.log
       - run: .ci/skips target/campaign.log
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v6
         with:
           name: findings
           path: |

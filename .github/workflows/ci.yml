@@ -22,7 +22,7 @@ jobs:
       # The tests of disks and networks mount file systems, and create namespaces and loop devices.
       options: --init --privileged --volume /dev:/dev
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
       - run: apt-get update && apt-get install -y --no-install-recommends python3-venv
       # The tests with Kubernetes install it from conda-forge.
       - uses: mamba-org/setup-micromamba@v2
