@@ -26,7 +26,7 @@ jobs:
           # The upgrade tests build the releases from the history.
           fetch-depth: 0
       - run: apt-get update && apt-get install -y --no-install-recommends python3-venv
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - run: git config --global --add safe.directory '*'
       - run: .ci/install
       - run: .ci/docker

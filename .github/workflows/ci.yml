@@ -25,6 +25,6 @@ jobs:
       - uses: actions/checkout@v5
       - run: apt-get update && apt-get install -y --no-install-recommends python3-venv
       # The tests with Kubernetes install it from conda-forge.
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - run: git config --global --add safe.directory '*'
       - run: .ci/run
