@@ -3,12 +3,17 @@
 
 #[cfg(feature = "etcd")]
 pub mod kubernetes;
+#[cfg(feature = "etcd")]
+mod later_writes;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::command::KeyMeta;
 use crate::escape::shell_bytes;
+#[cfg(feature = "etcd")]
+#[doc(hidden)]
+pub use later_writes::LaterWrites;
 
 /// Returns the dry-run command for undoing one revision, or `None` if the key contains a NUL byte, which cannot be passed
 /// on a command line.
@@ -50,12 +55,16 @@ pub struct Plan {
     pub steps: u64,
     /// Warnings to show to the operator.
     pub warnings: Vec<String>,
-    /// Set if some keys were created after `revision` and then deleted, so that this plan cannot restore them. It is
-    /// the revision just before the largest of those deletions.
+    /// Set if some keys were written after `revision` and then deleted, so that this plan cannot restore their last
+    /// values. It is the revision, just before a deletion, that has most of those values.
     pub later_revision: Option<u64>,
     /// For a Kubernetes namespace, the known periods in which it was active, oldest first.
     #[serde(default)]
     pub lifetimes: Vec<Lifetime>,
+    /// Whether it is known that no selected key exists at `revision` or at `as_of`.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub selects_nothing: bool,
 }
 
 impl Plan {

@@ -1,6 +1,7 @@
 //! Tests `kvctl undo` on a running cluster.
 
 mod kubernetes;
+mod later_writes;
 mod namespace;
 mod plan_file;
 
@@ -376,7 +377,7 @@ async fn an_undo_on_older_disks_uses_their_history_and_keeps_the_writes_before_t
     assert_eq!(later.out, "restore      a/key\nrestore      a/new\n");
     let done = undo(&cluster, &format!("a/ --prefix --to-revision {restore_point} --yes")).await.succeeds();
     assert_eq!(state(&client).await, expected);
-    assert!(done.err.contains(&format!("that it deleted, use --to-revision {created}")), "{done:?}");
+    assert!(done.err.contains(&format!("Revision {created}, just before a deletion")), "{done:?}");
 }
 
 #[tokio::test]

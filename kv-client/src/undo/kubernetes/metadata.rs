@@ -12,6 +12,10 @@ pub struct Metadata {
     /// The object's UID, which distinguishes it from earlier objects with the same name.
     #[prost(string, tag = "5")]
     pub uid: String,
+    /// Counts the changes to the object's `spec`. It is 0 for kinds that have none.
+    #[doc(hidden)]
+    #[prost(int64, tag = "7")]
+    pub generation: i64,
     #[prost(bytes = "vec", optional, tag = "9")]
     #[serde(deserialize_with = "optional_bytes")]
     deletion_timestamp: Option<Vec<u8>>,

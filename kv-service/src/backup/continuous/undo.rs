@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_client::undo::kubernetes::{Namespace, is_terminating, step_between};
-use kv_client::undo::{Action, Plan, Step};
+use kv_client::undo::{Action, LaterWrites, Plan, Step};
 
 use super::catalog::Chain;
 use super::replay::{Goal, Observer, Reader, Replayed};
@@ -31,6 +31,7 @@ const MAX_UPLOAD_GAP: Duration = Duration::from_millis(MAX_UPLOAD_GAP_MS);
 struct Changes<'a> {
     args: &'a UndoArgs,
     keys: BTreeMap<Vec<u8>, KeyHistory>,
+    writes: LaterWrites,
 }
 
 #[derive(Clone, Default)]
@@ -49,6 +50,7 @@ impl Observer for Changes<'_> {
 
     fn on_revision(&mut self, store: &Store) {
         for record in store.newest_changes().filter(|record| self.args.contains(record.key())) {
+            record_change(&mut self.writes, &record);
             let history = self.keys.entry(record.key().to_vec()).or_default();
             match record {
                 Record::Put(_) if history.deleted_at.is_some() => history.was_recreated = true,
@@ -67,16 +69,18 @@ fn is_unambiguous(chains: &[Chain]) -> bool {
     chains.iter().all(|chain| !chain.is_flagged) && selection::is_one_lineage(chains.iter())
 }
 
-/// Warns about keys that were created after the restore point and then deleted. `deletions` counts them by revision.
-fn warn_of_later_keys(plan: &mut Plan, deletions: &BTreeMap<u64, u64>) {
-    let Some((revision, max_count)) = deletions.iter().max_by_key(|(_, count)| **count) else { return };
-    let before = revision - 1;
-    plan.later_revision = Some(before);
-    plan.warnings.push(format!(
-        "{} keys were created after this restore point and then deleted, so they will not be restored. Revision \
-         {revision} deleted {max_count} of them. To restore the keys that it deleted, use --to-revision {before}",
-        deletions.values().sum::<u64>()
-    ));
+pub(super) fn record_change(writes: &mut LaterWrites, record: &Record<'_>) {
+    let new = match record {
+        Record::Put(pair) => Some((pair.value, pair.meta.lease)),
+        Record::Delete { .. } => None,
+    };
+    writes.record(record.key(), record.revision(), new);
+}
+
+/// Leaves out the values whose lease has ended in `last`, because no undo can restore them.
+pub(super) fn warn_of_later_writes(mut writes: LaterWrites, last: &Store, plan: &mut Plan) {
+    writes.retain(|_, lease| lease == 0 || last.lease(lease).is_some());
+    writes.warn(plan);
 }
 
 impl ContinuousBackup {
@@ -210,22 +214,23 @@ impl ContinuousBackup {
             None
         };
         refusal.map_or(Ok(()), |reason| Err(BackupError::Options { reason }))?;
-        let (after_mistake, changed_keys) = self.collect_changes(reader, chain, &earlier, as_of, args)?;
+        let (after_mistake, Changes { keys: changed_keys, mut writes, .. }) =
+            self.collect_changes(reader, chain, &earlier, as_of, args)?;
         let (last, later) =
             self.collect_changes(reader, chain, &after_mistake, Goal::Index(chain.end().index), args)?;
-        let later: BTreeSet<_> = later.into_keys().collect();
+        let later: BTreeSet<_> = later.keys.into_keys().collect();
         let has_as_of = args.as_of.is_some() || args.as_of_time.is_some();
         let mut steps = Vec::new();
-        let mut new_key_deletions = BTreeMap::new();
+        // Without `--as-of`, a key from the restore point comes back with its last value.
+        writes.retain(|key, _| {
+            has_as_of || earlier.store.get(key).is_none() || changed_keys[key].was_recreated
+        });
         for (key, history) in changed_keys {
             let mut old = earlier.store.get(&key).map(|found| (found.value, found.meta.lease));
             let new = after_mistake.store.get(&key);
             // Without `--as-of`, only the deletion is undone, so restore the last value written before it.
-            if let Some(revision) = history.deleted_at.filter(|_| !has_as_of && new.is_none()) {
-                match old {
-                    Some(_) => old = history.last_write.or(old),
-                    None => *new_key_deletions.entry(revision).or_default() += 1,
-                }
+            if !has_as_of && new.is_none() && old.is_some() {
+                old = history.last_write.or(old);
             }
             let mod_revision = new.as_ref().map_or(0, |found| found.meta.mod_revision);
             let Some(mut step) =
@@ -247,26 +252,27 @@ impl ContinuousBackup {
         plan.checked_through = last.point.revision;
         plan.steps = steps.len() as u64;
         plan.warnings = earlier.problems;
-        warn_of_later_keys(&mut plan, &new_key_deletions);
+        plan.selects_nothing = steps.is_empty() && !earlier.store.keys().any(|pair| args.contains(pair.key));
+        warn_of_later_writes(writes, &last.store, &mut plan);
         Ok((plan, steps))
     }
 
     /// Replays from `from` to `goal`. Returns the resulting state and the keys that changed.
-    fn collect_changes(
+    fn collect_changes<'a>(
         &self,
         reader: &Reader<'_>,
         chain: &Chain,
         from: &Replayed,
         goal: Goal,
-        args: &UndoArgs,
-    ) -> Result<(Replayed, BTreeMap<Vec<u8>, KeyHistory>), BackupError> {
+        args: &'a UndoArgs,
+    ) -> Result<(Replayed, Changes<'a>), BackupError> {
         let mut replayed = Replayed { problems: Vec::new(), ..from.clone() };
-        let mut changes = Changes { args, keys: BTreeMap::new() };
+        let mut changes = Changes { args, keys: BTreeMap::new(), writes: LaterWrites::default() };
         match reader
             .replay(chain, &mut replayed, goal, &mut changes)
             .map_err(|error| self.read_error(&error))?
         {
-            true => Ok((replayed, changes.keys)),
+            true => Ok((replayed, changes)),
             false => Err(BackupError::Incomplete {
                 reason: format!(
                     "{}; undo needs all later entries to avoid overwriting newer changes",

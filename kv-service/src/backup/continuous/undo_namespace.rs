@@ -1,12 +1,13 @@
 //! Plans the undo of a deleted Kubernetes namespace from the continuous backup.
 
 use kv_client::undo::kubernetes::{Namespace, Timeline};
-use kv_client::undo::{Lifetime, Plan, Step};
+use kv_client::undo::{LaterWrites, Lifetime, Plan, Step};
 
 use super::catalog::Chain;
 use super::replay::{Goal, Observer, Reader, Replayed};
 use super::selection::RestorePoint;
 use super::source::{ContinuousBackup, Selected};
+use super::undo::{record_change, warn_of_later_writes};
 use crate::backup::BackupError;
 use crate::config::time::Time;
 use crate::store::Store;
@@ -24,6 +25,26 @@ impl Observer for Timeline {
                 Record::Delete { .. } => None,
             };
             self.record(change.key(), change.revision(), state);
+        }
+    }
+}
+
+/// Collects the changes to a namespace's objects.
+struct Objects<'a> {
+    namespace: &'a Namespace,
+    writes: LaterWrites,
+}
+
+impl Observer for Objects<'_> {
+    fn wants_revisions(&self) -> bool {
+        true
+    }
+
+    fn on_revision(&mut self, store: &Store) {
+        for change in
+            store.newest_changes().filter(|change| self.namespace.resource_of(change.key()).is_some())
+        {
+            record_change(&mut self.writes, &change);
         }
     }
 }
@@ -57,7 +78,8 @@ impl<'a> NamespacePlanner<'a> {
             plan.time = Time(replayed.point.time_ms).to_string();
             steps = self.restore_steps(&replayed.store);
             if requested != RestorePoint::Newest {
-                self.extend_timeline(chain, replayed, chain.end().index)?;
+                self.extend_timeline(chain, replayed.clone(), chain.end().index)?;
+                self.check_later_writes(chain, replayed, &mut plan)?;
             }
             if !self.timeline.lifetimes().iter().any(|lifetime| lifetime.contains(plan.revision)) {
                 self.find_last_deletion(plan.revision)?;
@@ -66,8 +88,32 @@ impl<'a> NamespacePlanner<'a> {
         plan.checked_through = plan.revision;
         plan.steps = steps.len() as u64;
         plan.lifetimes = self.timeline.lifetimes();
-        plan.warnings = self.warnings;
+        plan.warnings.append(&mut self.warnings);
         Ok((plan, steps))
+    }
+
+    /// Warns about the objects that were written after `replayed` and then deleted. Writes during the deletion of the
+    /// namespace are part of that deletion.
+    fn check_later_writes(
+        &self,
+        chain: &Chain,
+        mut replayed: Replayed,
+        plan: &mut Plan,
+    ) -> Result<(), BackupError> {
+        let lifetimes = self.timeline.lifetimes();
+        let Some(lifetime) = lifetimes.iter().find(|lifetime| lifetime.contains(plan.revision)) else {
+            return Ok(());
+        };
+        let goal = lifetime.through.map_or(Goal::Index(chain.end().index), Goal::Revision);
+        let mut objects = Objects { namespace: &self.namespace, writes: LaterWrites::default() };
+        // `extend_timeline` has already warned about unusable entries.
+        let replay = self.reader.replay(chain, &mut replayed, goal, &mut objects);
+        replay.map_err(|error| self.backup.read_error(&error))?;
+        if let Some(through) = lifetime.through {
+            objects.writes.delete_all_after(through);
+        }
+        warn_of_later_writes(objects.writes, &replayed.store, plan);
+        Ok(())
     }
 
     fn restore_steps(&self, store: &Store) -> Vec<Step> {

@@ -1,5 +1,7 @@
 //! `kvctl history`: lists recent changes to a key or prefix, and suggests commands to undo deletes.
 
+mod objects;
+
 use std::collections::BTreeSet;
 use std::io::{self, BufWriter, Write};
 
@@ -83,7 +85,11 @@ pub(crate) async fn history(client: &Client, global: &Global, args: HistoryArgs)
         *undo = global.with_connection(undo);
     }
     let format = Format::or_default(global.output);
-    print(format, &revisions)?;
+    let mut rows = Vec::new();
+    for (index, entry) in revisions.iter().enumerate().filter(|_| format == Format::Table) {
+        rows.push(row(entry, objects::summary(&mut reader, entry, &revisions[index + 1..]).await));
+    }
+    print(format, &revisions, rows)?;
     if format != Format::Table {
         return Ok(());
     }
@@ -104,10 +110,10 @@ fn has_deletes(entry: &Revision) -> bool {
     entry.kind != Kind::Put
 }
 
-fn print(format: Format, revisions: &[Revision]) -> io::Result<()> {
+fn print(format: Format, revisions: &[Revision], rows: Vec<[String; 4]>) -> io::Result<()> {
     let mut out = BufWriter::new(io::stdout().lock());
-    if format == Format::Table && !revisions.is_empty() {
-        writeln!(out, "{}", format::table(["REVISION", "EVENT", "KEY", "VALUE"], revisions.iter().map(row)))?;
+    if !rows.is_empty() {
+        writeln!(out, "{}", format::table(["REVISION", "EVENT", "KEY", "VALUE"], rows.into_iter()))?;
     }
     for entry in revisions {
         let Revision { revision: Number(revision), count, prefix, .. } = entry;
@@ -136,12 +142,12 @@ const fn event(kind: Kind) -> &'static str {
     }
 }
 
-fn row(entry: &Revision) -> [String; 4] {
+fn row(entry: &Revision, summary: Option<String>) -> [String; 4] {
     let (key, value) = match &entry.first[..] {
         [only] => (key_cell(&only.key.0, 34), only.value.as_ref().map(|value| value_cell(value, 24))),
         _ => (format!("{}*", key_cell(&entry.prefix.0, 33)), Some(format!("({} keys)", entry.count))),
     };
-    [entry.revision.0.to_string(), event(entry.kind).to_owned(), key, value.unwrap_or_default()]
+    [entry.revision.0.to_string(), event(entry.kind).to_owned(), key, summary.or(value).unwrap_or_default()]
 }
 
 /// Returns the current command line with `--only-deletes` added.

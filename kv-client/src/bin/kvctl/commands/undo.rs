@@ -25,12 +25,13 @@ use std::ffi::OsString;
 use anyhow::Result;
 use kv_client::Client;
 use kv_client::command::RangeQuery;
+use kv_client::undo::Plan;
 
 use crate::diagnosis::fetch_statuses;
 use crate::exit::Kind;
 use crate::options::Global;
 pub(crate) use kubernetes::needs_own_revision;
-use request::{Request, Selection};
+use request::{AsOf, Request, Selection};
 pub(crate) use request::{UndoArgs, is_namespace_name};
 
 /// One run of the command.
@@ -80,6 +81,20 @@ impl Undo<'_> {
     /// The command line that runs `request` on this cluster.
     fn command(&self, request: &Request) -> String {
         self.global.command(&request.arguments())
+    }
+
+    fn suggest_later_revision(&self, plan: &Plan) {
+        let Some(later) = plan.later_revision else { return };
+        say!("to include the newer keys: {}", self.command(&self.request.dry_run_at(plan, later)));
+        if self.request.selection.namespace().is_some() {
+            let selection = Selection::Key(b"KEY".to_vec());
+            let by_key =
+                Request { selection, as_of: Some(AsOf::Now), ..self.request.dry_run_at(plan, later) };
+            say!(
+                "note: --namespace overwrites no object, so if an older version is already back, undo it by its key: {}",
+                self.command(&by_key)
+            );
+        }
     }
 }
 

@@ -1,14 +1,16 @@
 //! Plans an undo from the cluster's MVCC history, by reading the keys at earlier revisions.
 
 use std::cmp::Ordering;
+use std::collections::HashSet;
 
 use futures_util::stream::{self, LocalBoxStream, StreamExt, TryStreamExt, try_unfold};
 use kv_client::command::RangeQuery;
 use kv_client::protocol::Refusal;
 use kv_client::undo::kubernetes::{Namespace, Timeline, step_between};
-use kv_client::undo::{Lifetime, Plan, Step};
+use kv_client::undo::{LaterWrites, Lifetime, Plan, Step};
 use kv_client::{Cause, Client, Error, Problem, Record, Rejection, Scan};
 
+use super::conflicts::LeaseCache;
 use super::newest_revision;
 use super::request::{AsOf, Request, Selection};
 use super::source::Steps;
@@ -43,11 +45,59 @@ pub(super) async fn plan_range(
     plan.checked_through = plan.as_of;
     let old = Cursor::open(client, earlier.clone()).await?;
     let new = Cursor::open(client, RangeQuery { revision: plan.as_of, ..earlier }).await?;
+    plan.selects_nothing = old.record.is_none() && new.record.is_none();
+    let writes = later_writes(client, &request.selection, revision, plan.as_of).await?;
+    warn_of_later_writes(client, writes, &mut plan).await?;
     let steps = try_unfold((old, new), async |(mut old, mut new)| {
         let step = next_difference(&mut old, &mut new).await?;
         anyhow::Ok(step.map(|step| (step, (old, new))))
     });
     Ok((plan, steps.boxed_local()))
+}
+
+/// Reads the changes to the selected keys after `revision`, up to and including `through`.
+async fn later_writes(
+    client: &Client,
+    selection: &Selection,
+    revision: u64,
+    through: u64,
+) -> Result<LaterWrites, Error> {
+    let mut writes = LaterWrites::default();
+    // A write and its deletion take two revisions, unless the deletion is a namespace's, which follows `through`.
+    if through <= revision + u64::from(selection.namespace().is_none()) {
+        return Ok(writes);
+    }
+    let range = selection.range();
+    let mut watch = client.watch_range(&range.start, &range.end).since(revision + 1);
+    while let Some(update) =
+        watch.next_through(through, false).await?.filter(|update| update.revision <= through)
+    {
+        for change in &update.changes {
+            if selection.namespace().is_none_or(|namespace| namespace.resource_of(&change.key).is_some()) {
+                let new = change.new.as_ref().map(|new| (&new.bytes[..], new.meta.lease));
+                writes.record(&change.key, update.revision, new);
+            }
+        }
+    }
+    Ok(writes)
+}
+
+/// Leaves out the values whose lease has ended, because no undo can restore them.
+async fn warn_of_later_writes(
+    client: &Client,
+    mut writes: LaterWrites,
+    plan: &mut Plan,
+) -> Result<(), Error> {
+    let mut cache = LeaseCache::default();
+    let mut ended = HashSet::new();
+    for lease in writes.leases() {
+        if cache.has_ended(client, lease).await? {
+            ended.insert(lease);
+        }
+    }
+    writes.retain(|_, lease| !ended.contains(&lease));
+    writes.warn(plan);
+    Ok(())
 }
 
 /// A peekable scan.
@@ -100,6 +150,16 @@ pub(super) async fn plan_namespace(
     let mut plan = Plan::default();
     plan.revision = revision;
     plan.checked_through = revision;
+    if let Some(lifetime) = lifetimes.iter().find(|lifetime| lifetime.contains(revision)) {
+        let selection = Selection::Namespace(namespace.clone());
+        let newest = newest_revision(client, &selection.range()).await?;
+        let mut writes =
+            later_writes(client, &selection, revision, lifetime.through.unwrap_or(newest)).await?;
+        if let Some(through) = lifetime.through {
+            writes.delete_all_after(through);
+        }
+        warn_of_later_writes(client, writes, &mut plan).await?;
+    }
     plan.lifetimes = lifetimes;
     let objects = objects(client, namespace, revision).await?;
     let steps = objects.map_ok(|record| Step::restore(&record.key, record.value, record.meta));

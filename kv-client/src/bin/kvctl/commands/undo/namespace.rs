@@ -69,7 +69,8 @@ pub(super) async fn undo(undo: &Undo<'_>, namespace: &Namespace) -> Result<()> {
     let namespace_index = advice.check_restore_point(position(&objects, &namespace.key()))?;
     let mut run = Run { undo, namespace, objects, namespace_index, report: Report::new(undo, &plan) };
     let state = run.compare(plan.revision).await.map_err(|error| explain_planning_error(undo, error))?;
-    let mut exceptions = "";
+    undo.suggest_later_revision(&plan);
+    let mut exceptions = if plan.later_revision.is_some() { EXCEPTIONS } else { "" };
     for object in run.objects.iter().filter(|object| object.action == Some(Action::Terminating)) {
         warn_terminating(undo, object, plan.revision).await;
         exceptions = EXCEPTIONS;

@@ -7,6 +7,7 @@ use anyhow::Result;
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use kv_client::command::RangeQuery;
+use kv_client::escape::shell_bytes;
 use kv_client::undo::kubernetes::{is_encrypted, is_terminating};
 use kv_client::undo::{Action, Plan, Step};
 
@@ -46,7 +47,7 @@ pub(super) async fn undo(undo: &Undo<'_>) -> Result<()> {
         report: Report::new(undo, &plan),
         total: 0,
         restored_locks: 0,
-        has_kubernetes_keys: false,
+        restores_objects: false,
         has_encrypted: false,
         owners: HashSet::new(),
         terminating: Vec::new(),
@@ -76,24 +77,31 @@ pub(super) async fn undo(undo: &Undo<'_>) -> Result<()> {
 
 fn report_no_changes(undo: &Undo<'_>, plan: &Plan) {
     let Plan { revision, as_of, .. } = plan;
+    let outcome = if plan.selects_nothing {
+        format!("exists at neither revision {revision} nor {as_of}")
+    } else {
+        format!("is the same at revisions {revision} and {as_of}")
+    };
     match &undo.request.selection {
         Selection::Key(key) => {
             let selection = Selection::Prefix(key.clone());
             say!(
-                "this key is the same at revisions {revision} and {as_of}; to include all keys with this prefix: \
-                 {}",
+                "this key {outcome}; to include all keys with this prefix: {}",
                 undo.command(&Request { selection, should_apply: false, ..undo.request.clone() })
             );
         }
+        _ if plan.selects_nothing => say!("this prefix {outcome}"),
         _ => say!("the keys at revision {as_of} are the same as at revision {revision}"),
     }
-    suggest_later_revision(undo, plan);
-}
-
-fn suggest_later_revision(undo: &Undo<'_>, plan: &Plan) {
-    if let Some(later) = plan.later_revision {
-        say!("to include the newer keys: {}", undo.command(&undo.request.dry_run_at(plan, later)));
+    if plan.selects_nothing {
+        // Any later segment may be the wrong guess, as in `/registry/services/shop/web`.
+        let key = undo.request.selection.range().start;
+        let length = key.iter().skip(1).position(|byte| *byte == b'/').map_or(0, |slash| slash + 2);
+        let separator = if key.starts_with(b"-") { " --" } else { "" };
+        let arguments = format!("history --prefix --only-deletes{separator} {}", shell_bytes(&key[..length]));
+        say!("to list the deleted keys: {}", undo.global.command(&arguments));
     }
+    undo.suggest_later_revision(plan);
 }
 
 struct Run<'a> {
@@ -102,7 +110,8 @@ struct Run<'a> {
     report: Report<'a>,
     total: u64,
     restored_locks: u64,
-    has_kubernetes_keys: bool,
+    /// Whether a deleted Kubernetes object comes back. A revert does not concern the garbage collector.
+    restores_objects: bool,
     has_encrypted: bool,
     /// The UIDs and names in the owner references of the objects to write.
     owners: HashSet<Vec<u8>>,
@@ -157,7 +166,7 @@ impl Run<'_> {
     }
 
     fn inspect_object(&mut self, step: &Step) {
-        self.has_kubernetes_keys = true;
+        self.restores_objects |= step.action == Action::Restore;
         if step.action.writes() {
             self.has_encrypted |= is_encrypted(&step.value);
             for owner in Object::from_step(step).owners() {
@@ -253,7 +262,7 @@ impl Run<'_> {
     }
 
     fn warn_if_kubernetes(&self) {
-        if self.has_kubernetes_keys {
+        if self.restores_objects {
             say!(
                 "warning: these are Kubernetes keys. Stop kube-controller-manager while you restore a deleted \
                  owner, such as a Deployment. Dependents and a CRD's custom resources have their own keys: see \
@@ -285,7 +294,7 @@ impl Run<'_> {
         } else if request.as_of == Some(AsOf::Now) {
             say!("note: {AS_OF_NOW}");
         }
-        suggest_later_revision(self.undo, plan);
+        self.undo.suggest_later_revision(plan);
     }
 }
 

@@ -1,0 +1,102 @@
+//! Finds the values that were written after the restore point and then deleted. An undo restores the state at the
+//! restore point, so it would otherwise lose them in silence.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Plan;
+use super::kubernetes::{Metadata, is_terminating};
+use crate::escape::shell_bytes;
+
+const MAX_NAMED_KEYS: usize = 20;
+
+/// A value that was written after the restore point.
+#[derive(Debug)]
+struct Write {
+    revision: u64,
+    /// The last revision before its deletion began, or `u64::MAX`.
+    through: u64,
+    lease: u64,
+    /// Whether it is a Kubernetes object with an owner, such as a pod. Controllers replace those routinely.
+    has_owner: bool,
+}
+
+/// The changes to the selected keys after the restore point.
+#[derive(Debug, Default)]
+pub struct LaterWrites {
+    existing: BTreeMap<Vec<u8>, Write>,
+    deleted: BTreeMap<Vec<u8>, Write>,
+    /// The revision before each deletion of a selected key, whether or not that key was written.
+    before_deletions: BTreeSet<u64>,
+}
+
+impl LaterWrites {
+    /// Records a key's new value and lease, or its deletion. Calls must come in the order of their revisions.
+    pub fn record(&mut self, key: &[u8], revision: u64, new: Option<(&[u8], u64)>) {
+        if let Some((value, lease)) = new.filter(|(value, _)| !is_terminating(key, value)) {
+            let has_owner = Metadata::of(value).is_some_and(|metadata| !metadata.owner_references.is_empty());
+            self.existing.insert(key.to_vec(), Write { revision, through: u64::MAX, lease, has_owner });
+            return;
+        }
+        self.before_deletions.insert(revision - 1);
+        if let Some(write) = self.existing.get_mut(key) {
+            write.through = write.through.min(revision - 1);
+        }
+        if new.is_none() {
+            self.deleted.extend(self.existing.remove_entry(key));
+        }
+    }
+
+    /// Records that the deletion of all keys began after `revision`, as that of a namespace does.
+    pub fn delete_all_after(&mut self, revision: u64) {
+        for key in Vec::from_iter(self.existing.keys().cloned()) {
+            self.record(&key, revision + 1, None);
+        }
+    }
+
+    /// The leases of the deleted values.
+    #[must_use]
+    pub fn leases(&self) -> BTreeSet<u64> {
+        self.deleted.values().map(|write| write.lease).filter(|lease| *lease != 0).collect()
+    }
+
+    /// Keeps only the deleted values whose key and lease pass `is_lost`.
+    pub fn retain(&mut self, is_lost: impl Fn(&[u8], u64) -> bool) {
+        self.deleted.retain(|key, write| is_lost(key, write.lease));
+    }
+
+    /// Names the deleted values in the warnings of `plan`, and sets its `later_revision`.
+    pub fn warn(&self, plan: &mut Plan) {
+        let Some((count, revision)) = self.best_revision() else { return };
+        let total = self.deleted.len();
+        plan.later_revision = Some(revision);
+        plan.warnings.push(format!(
+            "{total} keys were written after this restore point and then deleted, so this undo does not restore \
+             their last values. Revision {revision}, just before a deletion, has {count} of them"
+        ));
+        let mut named = Vec::from_iter(&self.deleted);
+        named.sort_by_key(|(_, write)| (write.has_owner, Reverse(write.through)));
+        for (key, Write { revision, through, .. }) in named.into_iter().take(MAX_NAMED_KEYS) {
+            let key = shell_bytes(key);
+            plan.warnings
+                .push(format!("{key} was written at revision {revision}, and deleted after {through}"));
+        }
+        if total > MAX_NAMED_KEYS {
+            plan.warnings.push(format!("and so were {} more keys", total - MAX_NAMED_KEYS));
+        }
+    }
+
+    /// Returns the largest number of deleted values that existed just before one deletion, and that revision. The
+    /// earliest of equals wins, because Kubernetes spreads one accident over many revisions.
+    fn best_revision(&self) -> Option<(usize, u64)> {
+        let mut starts = Vec::from_iter(self.deleted.values().map(|write| write.revision));
+        let mut ends = Vec::from_iter(self.deleted.values().map(|write| write.through));
+        starts.sort_unstable();
+        ends.sort_unstable();
+        let count_at = |revision: u64| {
+            starts.partition_point(|start| *start <= revision) - ends.partition_point(|end| *end < revision)
+        };
+        let candidates = self.before_deletions.iter().map(|revision| (count_at(*revision), *revision));
+        candidates.filter(|(count, _)| *count > 0).min_by_key(|(count, _)| Reverse(*count))
+    }
+}
