@@ -1,6 +1,7 @@
 //! Tests continuous backup with failing backup targets, and point-in-time restores.
 
 mod buckets;
+mod healing;
 mod s3_server;
 mod warnings;
 

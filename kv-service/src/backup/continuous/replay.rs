@@ -20,6 +20,9 @@ use crate::store::{Keep, Store};
 /// The number of objects that are fetched at once.
 const PARALLEL_READS: usize = 16;
 
+/// Marks the problem of an object that may be intact, but has a newer format.
+pub(super) const UNSUPPORTED: &str = "cannot be read";
+
 /// Where a replay ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Goal {
@@ -126,7 +129,7 @@ impl Reader<'_> {
         match error.kind() {
             ErrorKind::InvalidData => Ok(format!("{path} is damaged: {error}")),
             ErrorKind::NotFound => Ok(format!("{path} is missing")),
-            _ if is_unusable(error) => Ok(format!("{path} cannot be read: {error}")),
+            _ if is_unusable(error) => Ok(format!("{path} {UNSUPPORTED}: {error}")),
             kind => Err(io::Error::new(kind, format!("{}: {error}", object.key))),
         }
     }

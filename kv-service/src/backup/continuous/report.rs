@@ -6,14 +6,15 @@ use std::fmt::Write;
 use std::io;
 use std::time::Duration;
 
-use kv_client::escape::printable;
+use kv_client::escape::{printable, shell_bytes};
 use raft_core::block::EntryKind;
 
 use super::catalog::Chain;
 use super::entries::Entries;
 use super::names::Object;
-use super::replay::{Goal, Observer, Reader, Replayed};
+use super::replay::{Goal, Observer, Reader, Replayed, UNSUPPORTED};
 use super::selection::{self, MAX_UPLOAD_GAP_MS, RestorePoint};
+use super::target::Location;
 use crate::config::time::{Time, display_restore_point};
 use crate::store::journal::HistoryPoint;
 
@@ -198,6 +199,9 @@ pub(super) fn report(
             printable(&reader.location.full_path(cluster))
         );
         describe(&mut findings.text, reader, coverages);
+        if listing == Listing::Contents && needs_new_chain(coverages) {
+            findings.text.push_str(&healing_steps(reader.location, cluster));
+        }
         findings.text.push('\n');
     }
     if let Some(max_age) = max_age {
@@ -218,6 +222,38 @@ pub(super) fn report(
     findings.is_inconclusive = !has_passed && !has_definite_failure;
     findings.text.truncate(findings.text.trim_end().len());
     Ok(findings)
+}
+
+/// Whether a corrupt or missing object keeps the end of a cluster's latest chain from being restored. An object in a
+/// newer format is neither.
+fn needs_new_chain(coverages: &[(&Chain, Coverage)]) -> bool {
+    coverages.iter().max_by_key(|(chain, _)| chain.end().time_ms).is_some_and(|(chain, coverage)| {
+        chain.full_backups().next().is_some()
+            && coverage.problems.iter().any(|problem| !problem.contains(UNSUPPORTED))
+            && coverage.ranges.last().is_none_or(|(_, last)| last.index < chain.end().index)
+    })
+}
+
+/// A leader starts a new chain as soon as its last upload has disappeared, so these steps need no restart.
+fn healing_steps(location: &Location, cluster: &str) -> String {
+    const PROBLEM: &str = "Later uploads cannot be restored until the next full backup.";
+    if cluster.is_empty() {
+        return format!("\n{PROBLEM} For the steps to a new full backup, verify the whole target.\n");
+    }
+    let path = location.full_path(cluster);
+    let command = match location {
+        Location::Directory(_) => format!("mv -- {} ELSEWHERE", shell_bytes(path.as_bytes())),
+        Location::Bucket { .. } => {
+            format!("aws s3 mv --recursive {} ELSEWHERE", shell_bytes(format!("{path}/").as_bytes()))
+        }
+    };
+    format!(
+        "\n{PROBLEM} If this cluster is running, start a new backup chain now:\n  \
+         1. Move its directory to a new place outside the target, where its intact ranges stay restorable:\n     \
+         {command}\n  \
+         2. Leave the nodes running. The leader notices within seconds, and uploads a new full backup.\n  \
+         3. Run kvd snapshot verify again.\n"
+    )
 }
 
 /// Whether `chain`, which has no full backup, was superseded by a later chain. This happens when a leader stops before
