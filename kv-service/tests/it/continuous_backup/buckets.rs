@@ -137,6 +137,20 @@ async fn a_restore_survives_an_outage_and_never_reports_it_as_corruption() {
 }
 
 #[tokio::test]
+async fn unrelated_keys_block_neither_the_backup_nor_a_restore() {
+    let (mut cluster, bucket) = with_mock(&[]);
+    for key in ["/saved.db", "old//saved.db", "./saved.db", "old/../saved.db", "saved\t.db", "saved&#13;"] {
+        bucket.state().objects.insert(format!("some/prefix/{key}"), b"unrelated".to_vec());
+    }
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_for_log("stored a full backup").await;
+    cluster.client().put("key", "value").await.unwrap();
+    assert!(cluster.nodes[0].terminate().await.success());
+    snapshot(&cluster.nodes[0].program, &["verify", TARGET]).succeeds();
+    assert!(restore(&cluster, TARGET, &[]).1.succeeds().out.contains("revision 2 at"));
+}
+
+#[tokio::test]
 async fn an_error_that_echoes_the_request_does_not_leak_the_token() {
     let (mut cluster, bucket) = with_mock(&[]);
     cluster.nodes[0].program.env("AWS_SESSION_TOKEN", "the-token-of-the-session");

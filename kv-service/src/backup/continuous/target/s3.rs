@@ -3,6 +3,7 @@
 mod env_vars;
 mod error_response;
 mod http;
+mod listing;
 mod proxy;
 
 use std::collections::BTreeSet;

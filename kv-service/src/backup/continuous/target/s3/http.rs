@@ -25,8 +25,8 @@ use raft_net::tls::{Servers, Tls, TlsConnector, TlsOptions};
 use tokio::time::timeout;
 
 use super::env_vars::EnvVars;
-use super::error_response;
 use super::proxy::Route;
+use super::{error_response, listing};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -168,6 +168,14 @@ impl HttpService for Http {
         *self.0.date.lock().unwrap_or_else(PoisonError::into_inner) = date;
         if !response.status().is_success() {
             return Ok(redact_error(response, &secrets).await);
+        }
+        if url.query().is_some_and(|query| query.split('&').any(|pair| pair == "list-type=2")) {
+            let (head, body) = response.into_parts();
+            let xml = body.collect().await.map_err(interrupted)?.to_bytes();
+            return Ok(Response::from_parts(
+                head,
+                listing::without_foreign_keys(&String::from_utf8_lossy(&xml)).into(),
+            ));
         }
         Ok(response.map(|body| HttpResponseBody::new(body.map_err(interrupted))))
     }
