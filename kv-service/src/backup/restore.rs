@@ -284,7 +284,9 @@ impl fmt::Display for Restored {
              Start it with kvd run and the same settings. Then add the other nodes, one at a time, with an empty data \
              directory each:\n\n  \
              kvd run --name NAME --dir DIR --client HOST:PORT --peer HOST:PORT {join} --join-existing\n  \
-             kvctl {endpoint} member add NAME --peer HOST:PORT --client HOST:PORT\n",
+             kvctl {endpoint} member add NAME --peer HOST:PORT --client HOST:PORT\n\n\
+             If the nodes run as a service, start that instead of kvd run, after adding join-existing = true to each \
+             other node's config file. With TLS, the nodes and kvctl need their usual certificates.\n",
             stats.keys, stats.revision
         )?;
         f.write_str(OLD_CLUSTER_WARNING)

@@ -1,4 +1,4 @@
-//! Reads an etcd 3.4 to 3.6 snapshot: a [database](super) followed by its SHA-256 hash.
+//! Reads an etcd 3.4 to 3.7 snapshot: a [database](super) followed by its SHA-256 hash.
 //!
 //! etcd's members and alarms are not restored. A kvd backup in this format yields exactly the state that was saved.
 
