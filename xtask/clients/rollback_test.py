@@ -197,6 +197,27 @@ def changed_members_come_from_the_data(site):
     assert first.state() == second.state() == expected
 
 
+def an_old_restore_tool_gets_a_warning(site):
+    """Stands in for etcdctl 3.4, whose restored database lists no members."""
+    [member] = migrated(site, 1)
+    expected = member.state()
+    stop([member])
+    member.run(EXPORT)
+    tool = site.folder / "old-tools/etcdctl"
+    tool.parent.mkdir()
+    version = 'if [ "$1" = version ]; then echo "etcdctl version: 3.4.23"; exit; fi'
+    tool.write_text(f'#!/bin/sh\n{version}\nexec {shutil.which("etcdutl")} "$@"\n')
+    tool.chmod(0o755)
+    for summary in "installed the newest state", "already installed":
+        output = member.run(f"PATH={tool.parent} {shutil.which('kvd')} rollback install ./*.export")
+        assert summary in output and "etcd 3.6" in output, output
+    for summary in "installed the newest state", "already installed":
+        output = member.run(INSTALL)
+        assert summary in output and "etcd 3.6" not in output, output
+    restart([member], "etcd")
+    assert member.state() == expected
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
@@ -217,6 +238,7 @@ def main():
     for test, *arguments in (
         (mistakes_lose_nothing,),
         (changed_members_come_from_the_data,),
+        (an_old_restore_tool_gets_a_warning,),
         *((a_killed_restore_can_be_repeated, fsyncs, *layout) for layout in layouts),
         (an_unfinished_takeover_returns_to_the_original_files, fsyncs),
         (an_earlier_release_rolls_back, "f00a2b5b-kvd-etcd"),

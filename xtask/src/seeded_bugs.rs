@@ -41,6 +41,11 @@ impl Bug {
     pub(crate) fn is_in_replica(&self) -> bool {
         self.edits.iter().all(|edit| edit.file.starts_with("replica/"))
     }
+
+    /// Whether the bug is in the module `rollback`, whose planner has an exhaustive test.
+    pub(crate) fn is_in_rollback(&self) -> bool {
+        self.edits.iter().all(|edit| edit.file.starts_with("rollback/"))
+    }
 }
 
 /// A search-and-replace edit at one place in the source. The search ignores white space.

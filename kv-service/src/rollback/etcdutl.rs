@@ -18,6 +18,26 @@ const RESTORE_TOOLS: [&str; 2] = ["etcdutl", "etcdctl"];
 /// running.
 const LOCK_FILE: &str = "running";
 
+/// `etcdctl` 3.4 records the members only in the WAL, and etcd 3.6 reads them only from the database.
+pub(super) const OLD_TOOL_WARNING: &str = "warning: etcdctl 3.4 restored this state, so etcd 3.6 and later cannot \
+    start on it. If you run such an etcd, first put its etcdutl on the PATH and repeat this command.";
+
+/// Whether [`restore`] would run a tool of etcd 3.4, or `None` if no tool reports its version.
+pub(super) fn is_old_tool() -> Option<bool> {
+    let output = RESTORE_TOOLS.into_iter().find_map(|program| tool(program).arg("version").output().ok())?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    Some(text.split_once("version: ")?.1.starts_with("3.4."))
+}
+
+fn tool(program: &str) -> Command {
+    let mut command = Command::new(program);
+    // These variables could conflict with the flags, or select the v2 API.
+    for (name, _) in env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"ETCDCTL_")) {
+        command.env_remove(name);
+    }
+    command
+}
+
 /// Returns the new `member` directory, which is below `scratch`.
 pub(super) fn restore(
     export: &Export,
@@ -31,16 +51,12 @@ pub(super) fn restore(
     let lock = File::create_new(scratch.join(LOCK_FILE))?;
     lock.lock()?;
     for program in RESTORE_TOOLS {
-        let mut command = Command::new(program);
+        let mut command = tool(program);
         command.args(["snapshot", "restore"]).arg(&snapshot).arg("--data-dir").arg(&output_dir);
         command.args(["--name", &member.etcd_name()]);
         command.args(["--initial-advertise-peer-urls", &member.peer_urls.join(",")]);
         command.args(["--initial-cluster", &state.initial_cluster()]);
         command.args(["--initial-cluster-token", &state.token]);
-        // These variables could conflict with the flags, or select the v2 API.
-        for (name, _) in env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"ETCDCTL_")) {
-            command.env_remove(name);
-        }
         let output = match command.stdin(lock.try_clone()?).output() {
             Ok(output) => output,
             Err(error) if error.kind() == ErrorKind::NotFound => continue,

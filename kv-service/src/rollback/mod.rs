@@ -92,11 +92,22 @@ pub(crate) fn install(settings: &RollbackConfig, paths: &[PathBuf]) -> Result<Ve
     let directories = Directories::lock(settings)?;
     let exports = paths.iter().map(|path| Export::open(path)).collect::<Result<Vec<_>>>()?;
     let headers: Vec<_> = exports.iter().map(|export| export.header.clone()).collect();
-    let (local_member, data) = local::examine(&directories, settings)?;
+    let (mut local_member, data) = local::examine(&directories, settings)?;
     // Free the memory for etcdutl.
     drop(data);
     mimalloc::collect(true);
 
+    let mut is_from_old_tool = false;
+    if let Some(receipt) = &mut local_member.receipt
+        && receipt.is_from_old_tool
+        && local_member.is_unused
+    {
+        is_from_old_tool = true;
+        if etcdutl::is_old_tool() == Some(false) {
+            // No state has an empty token, so the newer tool restores even the same state again.
+            receipt.token.clear();
+        }
+    }
     let target = plan::choose(&headers)?;
     let summary = match plan::action(&target, &headers, &local_member)? {
         Action::Nothing => "this state is already installed",
@@ -109,7 +120,9 @@ pub(crate) fn install(settings: &RollbackConfig, paths: &[PathBuf]) -> Result<Ve
             "moved etcd's files back"
         }
         Action::Restore { state, member, replaced } => {
-            let receipt = Receipt { token: state.token.clone(), replaced: replaced.clone() };
+            is_from_old_tool = etcdutl::is_old_tool() == Some(true);
+            let receipt =
+                Receipt { token: state.token.clone(), replaced: replaced.clone(), is_from_old_tool };
             let restore = |scratch: &Path| etcdutl::restore(&exports[state.source], state, member, scratch);
             swap::replace(&directories, &receipt, restore)?;
             "installed the newest state"
@@ -117,6 +130,7 @@ pub(crate) fn install(settings: &RollbackConfig, paths: &[PathBuf]) -> Result<Ve
     };
     let mut lines = vec![format!("{}: {summary}", directories.data.display())];
     lines.extend(describe(&target));
+    lines.extend(is_from_old_tool.then(|| etcdutl::OLD_TOOL_WARNING.to_owned()));
     Ok(lines)
 }
 

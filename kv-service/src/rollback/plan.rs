@@ -10,7 +10,10 @@
 //!
 //! Invariant (no dead end): whichever steps the members have taken, a majority accepts fresh exports from all of them.
 //! Only if two clusters may have served, as after `--force-new-cluster`, must the operator choose between them.
+//! `refuse_split_brain` alone decides that. The module `enumeration` checks these invariants.
 
+#[cfg(test)]
+mod enumeration;
 #[cfg(test)]
 mod tests;
 
@@ -87,9 +90,11 @@ pub(super) enum Refusal {
     #[error("{0} and {1} belong to different clusters or migrations. {START_OVER}")]
     DifferentCluster(String, String),
     #[error(
-        "{0} and {1} belong to different clusters or migrations, and both may have acknowledged writes. Choose \
-         the cluster to keep, and install only its exports, on its own members. Once etcd is running there, remove \
-         the other members if it still lists them, and add them again with empty data and WAL directories"
+        "{0} and {1} belong to different clusters or migrations. An export may be left from an earlier rollback, \
+         so first stop all members, export again on each in an empty directory, and install only those exports. If \
+         they are refused too, both may have acknowledged writes. Choose the cluster to keep, and install only its \
+         exports, on its own members. Once etcd is running there, remove the other members if it still lists them, \
+         and add them again with empty data and WAL directories"
     )]
     TwoServedClusters(String, String),
     #[error("{0} has two different exports: use only its latest one")]
@@ -129,6 +134,7 @@ const KVD: LogSelector = |position| position.kvd.as_ref();
 /// Chooses the state to roll back to. The result is the same on every member, and for any order of the exports.
 pub(super) fn choose(exports: &[Header]) -> Result<Target<'_>, Refusal> {
     let positions = || exports.iter().map(|export| &export.position);
+    refuse_split_brain(&positions().collect::<Vec<_>>())?;
     let original = newest_of_quorum(exports, ETCD).map(|(_, log)| Target::Original(log));
     let etcd_clusters: BTreeSet<_> = positions().map(|position| Some(ETCD(position)?.cluster)).collect();
     let share_etcd_cluster = etcd_clusters.len() == 1 && !etcd_clusters.contains(&None);
@@ -136,13 +142,38 @@ pub(super) fn choose(exports: &[Header]) -> Result<Target<'_>, Refusal> {
         return original;
     }
     match (choose_converted(exports), original) {
-        (Err(refusal @ Refusal::TwoServedClusters(..)), _) => Err(refusal),
-        (Err(_), Err(refusal @ Refusal::TwoServedClusters(..))) => Err(refusal),
         // A member exports no kvd log once etcd has used its installed state. A majority of such members keeps its
         // files.
         (Err(_), Ok(original)) => Ok(original),
         (converted, _) => converted,
     }
+}
+
+/// Refuses if two of the positions are in different clusters that may both have acknowledged writes. Every other
+/// refusal may end in replacing a member, which would discard the writes that only its cluster has.
+fn refuse_split_brain(positions: &[&Position]) -> Result<(), Refusal> {
+    let known_in = |cluster: &Log| -> BTreeSet<u64> {
+        let logs = positions.iter().flat_map(|position| position.logs());
+        logs.filter(|log| log.is_in_cluster_of(cluster)).map(|log| log.member).collect()
+    };
+    for one in positions {
+        for other in positions.iter().filter(|other| !one.shares_cluster_with(other)) {
+            // Only an installation retires kvd's files, so being outnumbered does not make them obsolete.
+            let is_outnumbered = match (&one.etcd, &one.kvd, &other.kvd) {
+                (None, Some(own), Some(theirs)) => {
+                    !theirs.members.is_empty() && known_in(theirs).len() >= known_in(own).len()
+                }
+                _ => false,
+            };
+            let has_own_quorum = other
+                .logs()
+                .any(|theirs| one.logs().any(|own| own.has_split_from(theirs, &known_in(theirs))));
+            if is_outnumbered || has_own_quorum {
+                return Err(Refusal::TwoServedClusters(one.to_string(), other.to_string()));
+            }
+        }
+    }
+    Ok(())
 }
 
 fn choose_converted(exports: &[Header]) -> Result<Target<'_>, Refusal> {
@@ -155,21 +186,33 @@ fn choose_converted(exports: &[Header]) -> Result<Target<'_>, Refusal> {
     Ok(Target::Converted(State { source, log, members, snapshot, token }))
 }
 
-/// A node knows where it reached the other members, but not where they reached it. So each member's move comes
-/// from another log of the newest term, unless `member update` has changed the URLs since. A log that has seen the
-/// move wins, because two followers that moved together may never have reached each other.
+/// A node knows where it reached the other members, but not where they reached it. So each member's move comes from
+/// the other log that is most likely the last leader's, because a leader reaches every member that serves.
 fn current_members(newest: &Log, exports: &[Header]) -> Vec<Member> {
+    let logs = || {
+        let all = exports.iter().filter_map(|export| KVD(&export.position));
+        all.filter(|log| log.cluster == newest.cluster)
+    };
+    // A leader cannot move within its term, so the other logs of that term agree on where it is.
+    let may_have_led = |witness: &Log| {
+        let others = logs().filter(|log| log.term == witness.term && log.member != witness.member);
+        let places = others.filter_map(|log| Some(&log.find(witness.member)?.moved_to));
+        places.collect::<BTreeSet<_>>().len() <= 1
+    };
     let current = |member: &Member| {
+        // A move no longer counts once `member update` has changed the URLs.
         let move_seen_by = |log: &Log| {
             let seen = log.find(member.id).filter(|seen| seen.peer_urls == member.peer_urls)?;
             seen.moved_to.clone()
         };
-        let moved_to = exports
-            .iter()
-            .filter_map(|export| KVD(&export.position))
-            .filter(|log| log.cluster == newest.cluster && log.member != member.id)
-            .max_by_key(|log| (log.term, move_seen_by(log).is_some(), log.index, log.member))
-            .and_then(move_seen_by);
+        // Only the member's own log shows that it went on serving after a witness had stopped. Otherwise a log that
+        // has seen a move wins, because followers need not reach each other.
+        let served_until = logs().find(|log| log.member == member.id).map(Log::end);
+        let rank = |log: &&Log| {
+            let witnessed = served_until.min(Some(log.end()));
+            (log.term, may_have_led(log), witnessed, move_seen_by(log).is_some(), log.index, log.member)
+        };
+        let moved_to = logs().filter(|log| log.member != member.id).max_by_key(rank).and_then(move_seen_by);
         let peer_urls = moved_to.map_or_else(|| member.peer_urls.clone(), |url| vec![url]);
         Member { peer_urls, moved_to: None, ..member.clone() }
     };
@@ -187,19 +230,13 @@ fn newest_of_quorum(exports: &[Header], select_log: LogSelector) -> Result<(usiz
         .ok_or(Refusal::NoCluster)?;
     let source_position = &exports[source].position;
     let mut present = Vec::new();
-    let mut outsiders = Vec::new();
+    let mut outsider = None;
     for export in exports {
         let position = &export.position;
-        let log = match select_log(position) {
-            Some(log) if log.is_in_cluster_of(newest) => log,
-            Some(_) if position.etcd.is_none() => {
-                return Err(Refusal::TwoServedClusters(position.to_string(), source_position.to_string()));
-            }
-            // A member at another step of the rollback must not block a majority.
-            _ => {
-                outsiders.push(position);
-                continue;
-            }
+        // A member at another step of the rollback must not block a majority.
+        let Some(log) = select_log(position).filter(|log| log.is_in_cluster_of(newest)) else {
+            outsider = Some(position);
+            continue;
         };
         if present.iter().any(|(member, earlier)| *member == log.member && *earlier != export) {
             return Err(Refusal::ConflictingExports(position.name.clone()));
@@ -212,7 +249,7 @@ fn newest_of_quorum(exports: &[Header], select_log: LogSelector) -> Result<(usiz
         let (found, missing): (Vec<_>, Vec<_>) =
             voters.partition(|voter| present.iter().any(|(id, _)| *id == voter.id));
         if found.len() <= missing.len() {
-            if let Some(outsider) = outsiders.last() {
+            if let Some(outsider) = outsider {
                 return Err(Refusal::DifferentCluster(outsider.to_string(), source_position.to_string()));
             }
             let names: Vec<_> = missing.into_iter().map(Member::etcd_name).collect();
@@ -223,12 +260,6 @@ fn newest_of_quorum(exports: &[Header], select_log: LogSelector) -> Result<(usiz
             });
         }
     }
-    let exported: Vec<_> = present.iter().filter_map(|(id, _)| newest.find(*id)).collect();
-    for outsider in outsiders {
-        if outsider.logs().any(|log| log.has_quorum_without(&exported)) {
-            return Err(Refusal::TwoServedClusters(outsider.to_string(), source_position.to_string()));
-        }
-    }
     Ok((source, newest))
 }
 
@@ -237,19 +268,17 @@ pub(super) fn action<'a>(
     exports: &[Header],
     local: &'a LocalMember,
 ) -> Result<Action<'a>, Refusal> {
-    let (chosen, action) = match target {
-        Target::Original(newest) => (*newest, plan_return_to_original(newest, exports, local)),
-        Target::Converted(state) => (state.log, plan_restore(state, exports, local)),
+    let action = match target {
+        Target::Original(newest) => plan_return_to_original(newest, exports, local),
+        Target::Converted(state) => plan_restore(state, exports, local),
     };
-    match action {
-        // These refusals advise replacing the member, which would discard the writes that only its cluster has.
-        Err(Refusal::DifferentCluster(..) | Refusal::NewerThanExports(_) | Refusal::UsedByEtcd)
-            if local.position.has_split_from(chosen) =>
-        {
-            Err(Refusal::TwoServedClusters(local.position.to_string(), "the exports".to_owned()))
-        }
-        action => action,
+    if action.is_err() {
+        // The local member's export may be missing or stale, so `choose` may not have seen its cluster.
+        let mut positions = vec![&local.position];
+        positions.extend(exports.iter().map(|export| &export.position));
+        refuse_split_brain(&positions)?;
     }
+    action
 }
 
 fn plan_return_to_original(

@@ -1,6 +1,7 @@
 //! Describes where a member's etcd and kvd logs end, so that a rollback can pick the newest state. The field names are
 //! part of the export format.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -52,6 +53,9 @@ pub(super) struct Member {
 pub(super) struct Receipt {
     pub(super) token: String,
     pub(super) replaced: Position,
+    /// Whether `etcdctl` 3.4 restored the state. Release 0.1.7 ignores this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_from_old_tool: bool,
 }
 
 impl Position {
@@ -64,13 +68,10 @@ impl Position {
         self.etcd.iter().chain(&self.kvd)
     }
 
-    /// Whether this member is in another cluster, which needs none of the other members of `chosen` for a quorum.
-    pub(super) fn has_split_from(&self, chosen: &Log) -> bool {
-        self.logs().filter(|log| !log.is_in_cluster_of(chosen)).any(|log| {
-            let is_local = |member: &Member| log.find(log.member).is_some_and(|own| own.is_same_node(member));
-            let others: Vec<_> = chosen.members.iter().filter(|member| !is_local(member)).collect();
-            !others.is_empty() && log.has_quorum_without(&others)
-        })
+    pub(super) fn shares_cluster_with(&self, other: &Self) -> bool {
+        let is_shared =
+            |own: &Log, theirs: &Log| own.is_in_cluster_of(theirs) || theirs.is_in_cluster_of(own);
+        self.logs().any(|own| other.logs().any(|theirs| is_shared(own, theirs)))
     }
 }
 
@@ -97,8 +98,19 @@ impl Log {
         }
     }
 
-    /// Whether this log's cluster could have committed entries without `others`, the members of another cluster.
-    pub(super) fn has_quorum_without(&self, others: &[&Member]) -> bool {
+    /// Whether this log's cluster could have committed entries while the cluster of `other` did. `known` has the
+    /// members that are known to be in that cluster. Unless they are a majority, any of its members may be.
+    pub(super) fn has_split_from(&self, other: &Self, known: &BTreeSet<u64>) -> bool {
+        let is_local = |member: &Member| self.find(self.member).is_some_and(|own| own.is_same_node(member));
+        let mut others: Vec<_> = other.members.iter().filter(|member| !is_local(member)).collect();
+        let known_voters = others.iter().filter(|member| member.is_voter && known.contains(&member.id));
+        if 2 * known_voters.count() > other.members.iter().filter(|member| member.is_voter).count() {
+            others.retain(|member| known.contains(&member.id));
+        }
+        !others.is_empty() && self.has_quorum_without(&others)
+    }
+
+    fn has_quorum_without(&self, others: &[&Member]) -> bool {
         // A voter has no name until it first starts, so the entries so far were committed without it.
         let voters = self.members.iter().filter(|member| member.is_voter && !member.name.is_empty());
         let (shared, own): (Vec<_>, Vec<_>) =

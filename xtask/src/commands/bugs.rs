@@ -32,7 +32,7 @@ pub(crate) struct Args {
     /// Try the seeds recorded in docs/seeded-bugs.md first
     #[arg(long)]
     quick: bool,
-    /// Plant the bugs of kv-service and raft-net instead, and run whole nodes or replicas
+    /// Plant the bugs of kv-service and raft-net instead, and run whole nodes, replicas or the rollback planner
     #[arg(long, conflicts_with_all = ["quick", "table"])]
     service: bool,
 }
@@ -53,17 +53,26 @@ simulator then runs seeds from 0 on until a check fails. If the bug is in a stor
 ";
 
 /// Follows the table. It has no seeds, because runs in real time do not repeat exactly.
-const REPLICA_SECTION: &str = "
+const SERVICE_SECTIONS: &str = "
 ## The library's replicas
 
 `cargo xtask bugs --service` plants the bugs in `kv-service/tests/seeded-bugs.txt`. The
-[fault test of `Replica`](evidence.md#the-librarys-replicas) must detect those in `kv-service/src/replica`, and the whole-node simulation the others.
+[fault test of `Replica`](evidence.md#the-librarys-replicas) must detect those in `kv-service/src/replica`, and the whole-node simulation those outside it and `rollback`.
 
 | bug | effect | noticed by |
 |---|---|---|
 | replica-appends-resent-command | The leader appends a forwarded command again when its response was lost. | ExactlyOnce |
 | replica-follower-skips-barrier | A follower serves a linearizable read from its own state. | Linearizable |
 | replica-refuses-command-in-doubt | `execute` returns a definite error for a command that may commit. | NeverApplied |
+
+## The rollback planner
+
+The planner's [exhaustive test](evidence.md#the-rollback-planner) must detect the bugs in `kv-service/src/rollback`.
+
+| bug | effect | noticed by |
+|---|---|---|
+| rollback-replaces-newer-log | A member installs stale exports over its newer log. | NoLostWrite |
+| rollback-overlooks-local-cluster | A member that has served alone is told to be replaced. | SafeAdvice |
 ";
 
 /// The results for one bug.
@@ -109,7 +118,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         print!("{}", render_table(&results));
     }
     if let Some(path) = &args.table {
-        let table = format!("{INTRODUCTION}{}{REPLICA_SECTION}", render_table(&results));
+        let table = format!("{INTRODUCTION}{}{SERVICE_SECTIONS}", render_table(&results));
         std::fs::write(path, table).with_context(|| format!("cannot write {}", path.display()))?;
     }
     for BugResult { planted: PlantedBug { bug, .. }, detection, .. } in &missed {

@@ -25,6 +25,9 @@ const REPLICA_TEST: &str = "replica_faults";
 /// Limits the search for such a bug, because the seeds of that test run in real time.
 const MAX_REPLICA_SEEDS: u64 = 100;
 
+/// The unit tests of kv-service that must detect the bugs in its module `rollback`. They count states, not seeds.
+const ROLLBACK_TESTS: &str = "rollback::plan::enumeration";
+
 /// The built copy of the crates.
 #[derive(Debug)]
 pub(crate) struct SeededBuild {
@@ -101,6 +104,11 @@ impl SeededBuild {
         if planted.bug.is_in_replica() {
             let mut command = self.program(REPLICA_TEST, planted);
             command.env("KV_SEEDS", format!("{start}..{}", end.min(start + MAX_REPLICA_SEEDS)));
+            return command;
+        }
+        if planted.bug.is_in_rollback() {
+            let mut command = self.program("kv_service", planted);
+            command.arg(ROLLBACK_TESTS);
             return command;
         }
         let is_service = SERVICE_CRATES.contains(&planted.crate_name);

@@ -87,7 +87,7 @@ fn the_action_depends_on_how_far_each_member_has_migrated() {
         ([served(1, 2, 9), served(1, 2, 9)], served(1, 2, 9), "NoMajority"),
         ([served(1, 2, 8), served(1, 2, 9)], served(1, 2, 9), "ConflictingExports"),
         ([served(1, 2, 9), other_cluster.clone()], served(1, 2, 9), "TwoServedClusters"),
-        ([served(1, 2, 9), served(2, 2, 9)], other_cluster, "DifferentCluster"),
+        ([served(1, 2, 9), served(2, 2, 9)], other_cluster, "TwoServedClusters"),
         ([served(1, 2, 9), served(2, 2, 9)], unmigrated(1), "UsedByEtcd"),
     ] {
         check(&exports, &fenced(local), expected);
@@ -143,7 +143,11 @@ fn an_installed_state_is_replaced_only_until_etcd_has_used_it() {
         (&newer, true, Wal::Open, "Restore n3"),
         (&newer, false, Wal::Open, "UsedByEtcd"),
     ] {
-        let receipt = Some(Receipt { token: token(&headers(&same)), replaced: served(1, 2, 8) });
+        let receipt = Some(Receipt {
+            token: token(&headers(&same)),
+            replaced: served(1, 2, 8),
+            is_from_old_tool: false,
+        });
         check(exports, &LocalMember { position: unmigrated(1), receipt, is_unused, wal }, expected);
     }
 }
@@ -229,6 +233,20 @@ fn clusters_with_separate_quorums_are_refused_at_every_step_of_their_rollbacks()
             check(&[step(1), step(2)], &fenced(alone.clone()), "TwoServedClusters");
         }
     }
+}
+
+#[test]
+fn a_cluster_that_needs_none_of_the_exported_majority_is_a_second_cluster() {
+    let of_five = |id| kvd_position(log(2, id, (6, 9), "vvvvv"));
+    let exports = [of_five(1), of_five(2), of_five(3), etcd_position(log(7, 4, (2, 9), "llvvv"))];
+    check(&exports, &fenced(of_five(1)), "TwoServedClusters");
+}
+
+#[test]
+fn exports_from_an_earlier_rollback_get_the_advice_to_export_again_first() {
+    let current = kvd_position(log(3, 1, (2, 9), "vvv"));
+    let refusal = choose(&headers(&[current, served(2, 6, 9), served(3, 6, 9)])).unwrap_err().to_string();
+    assert!(refusal.find("export again").unwrap() < refusal.find("Choose the cluster").unwrap(), "{refusal}");
 }
 
 #[test]
