@@ -1,6 +1,8 @@
 //! Advice that several error messages share. `kvd run`, `kvd etcd` and the library each have their own [`RemedyTexts`],
 //! so that a message names the flags and commands that its reader uses.
 
+use kv_client::escape::{shell_operand, shell_word};
+
 /// The remedy for a missing data directory. Restoring an older copy of the directory is dangerous: the
 /// node could vote twice in one term, and would lack entries that it has acknowledged. The error
 /// messages of `raft-log` contain the same warning for a corrupt log.
@@ -37,6 +39,9 @@ pub(crate) struct RemedyTexts {
     pub(crate) add_new: &'static str,
     /// The steps for a member that has lost its directory.
     pub(crate) replace: &'static str,
+    /// The step that lets a running, empty node replace the member of the same name. Takes the node's name, peer
+    /// address and client address.
+    pub(crate) replace_running: fn(&str, &str, &str) -> String,
     /// The steps for a member that was left out when its cluster was recovered.
     pub(crate) rejoin: &'static str,
     /// The steps for a node that was removed.
@@ -57,6 +62,10 @@ impl RemedyTexts {
         add_command: "kvctl member add",
         add_new: "run kvctl member add",
         replace: REPLACE,
+        replace_running: |name, peer, client| {
+            let addresses = format!(" --peer {} --client {}", shell_word(peer), shell_word(client));
+            format!("run kvctl member replace {}", shell_operand(name, &addresses))
+        },
         rejoin: "move the data aside, start the node with --join-existing and with the recovered node in \
                  --join, and add it with kvctl member add",
         add_again: "add it again with kvctl member add (you can keep or empty its data directory)",
@@ -76,6 +85,11 @@ impl RemedyTexts {
         replace: "if a majority of the members is up, move the data aside, run etcdctl member remove and etcdctl \
              member add, and start this node with the printed environment variables. If a majority is permanently \
              lost, see kvd recover --help",
+        replace_running: |_, _, _| {
+            "run etcdctl member remove and etcdctl member add, and restart this node with the printed environment \
+             variables"
+                .to_owned()
+        },
         rejoin: "run etcdctl member add against the recovered node, and start the rejoining node with the printed \
              environment variables and an empty data directory",
         add_again: "run etcdctl member add, and start the node with the printed environment variables and an empty data \
@@ -94,6 +108,7 @@ impl RemedyTexts {
         add_command: "add_member",
         add_new: "call add_member",
         replace: "call replace_member on a member",
+        replace_running: |_, _, _| Self::LIBRARY.replace.to_owned(),
         rejoin: "start the replica with an empty directory and with only the recovered replica in its list, and \
                  call add_member",
         add_again: "call add_member on a member",

@@ -185,6 +185,54 @@ async fn a_repeated_replacement_waits_for_the_one_in_progress() {
     assert_eq!(cluster.voters().await.len(), 3);
 }
 
+/// Restarts a follower with an empty data directory at new addresses.
+async fn rebuild_elsewhere(cluster: &mut Cluster) -> usize {
+    let lost = cluster.follower().await;
+    let node = &mut cluster.nodes[lost];
+    node.wipe();
+    node.change_addresses();
+    node.start();
+    node.wait_for_log("unknown node").await;
+    lost
+}
+
+#[tokio::test]
+async fn a_rebuilt_member_prints_the_command_that_replaces_it() {
+    let mut cluster = Cluster::start(3);
+    cluster.client().put(b"key", b"value").await.unwrap();
+    let lost = rebuild_elsewhere(&mut cluster).await;
+    let note = eventually("the advice", async || {
+        cluster.nodes[lost].status().await?.note.filter(|note| note.contains("unknown node"))
+    })
+    .await;
+    assert!(note.split_whitespace().count() < 80, "{note}");
+    let replace = text_after(&note, ", run kvctl ");
+    let words: Vec<_> = replace.split_whitespace().collect();
+    let refused = cluster.add_member(lost, &[]).await;
+    assert!(refused.err.contains(&words[2..].join(" ")), "{refused:?}");
+    cluster.kvctl(&words).await.succeeds();
+    cluster.nodes[lost].wait_for_value("key", b"value").await;
+    assert_eq!(cluster.voters().await.len(), 3);
+}
+
+#[tokio::test]
+async fn a_replacement_that_was_recorded_at_the_old_addresses_can_be_corrected() {
+    let mut cluster = Cluster::start(3);
+    cluster.client().put(b"key", b"value").await.unwrap();
+    let lost = rebuild_elsewhere(&mut cluster).await;
+    let id = cluster.nodes[lost].wait_for_status().await.node_id;
+    let Node { name, client, peer, .. } = &cluster.nodes[lost];
+    let replace = async |flags: &[&str]| cluster.kvctl(&[&["member", "replace", name], flags].concat()).await;
+    let first = replace(&[]).await;
+    assert!(first.err.contains("--peer HOST:PORT") && !first.err.contains("--id"), "{first:?}");
+    replace(&["--id", &id, "--wait", "100ms"]).await.fails(6, &["with --peer and --client"]);
+    replace(&["--peer", peer, "--client", client]).await.succeeds();
+    cluster.nodes[lost].wait_for_value("key", b"value").await;
+    let members = cluster.leader_status().await.members;
+    let member = members.iter().find(|member| member.node_id == id).unwrap();
+    assert_eq!((&member.peer_address, &member.client_address, member.voter), (peer, client, true));
+}
+
 #[tokio::test]
 async fn a_repeated_replacement_by_a_node_with_another_name_has_no_effect() {
     let mut cluster = Cluster::start(3);

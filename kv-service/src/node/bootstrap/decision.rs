@@ -1,6 +1,6 @@
 //! Decides whether a starting node creates a cluster, joins one, resumes, waits or refuses to run. The decision is a
 //! pure function of the data directory, the flags and the other nodes' responses, shared by `kvd run`, `kvd etcd` and
-//! `Replica`. The table in docs/members.md is generated from it. A node's *list* is its `--join` or
+//! `Replica`. The table in docs/members-reference.md is generated from it. A node's *list* is its `--join` or
 //! `--initial-cluster`.
 //!
 //! Invariant (one-founder): among nodes with the same list, only the *founder*, whose address sorts first, writes the
@@ -331,11 +331,14 @@ fn existing_cluster(local: &Introduction, responses: &Responses) -> Option<Reaso
     for (address, introduction, objection) in responses.responders() {
         let Some(cluster_id) = introduction.cluster_id else { continue };
         let (address, peer) = (address.clone(), introduction.label());
-        match objection.map(Refusal::to_string) {
+        match objection.cloned() {
             Some(_) if !local.may_claim_at(introduction) => {
                 return Some(Reason::OtherToken { peer, address, cluster_id });
             }
-            Some(objection) => return Some(Reason::NotAMember { peer, address, cluster_id, objection }),
+            Some(objection) => {
+                let local = Box::new(local.clone());
+                return Some(Reason::NotAMember { peer, address, cluster_id, objection, local });
+            }
             None => expected = Some(Reason::AwaitingLeader { peer, address, cluster_id }),
         }
     }

@@ -4,9 +4,9 @@ use std::path::Path;
 
 use raft_core::configuration::ConfigurationError;
 use raft_core::types::{ClusterId, NodeId};
-use raft_net::handshake::NodeLabel;
+use raft_net::handshake::{NodeLabel, Refusal};
 
-use super::introduction::Statement;
+use super::introduction::{Introduction, Statement};
 use crate::node::StartError;
 use crate::node::data_dir::superseded_file;
 use crate::node::remedies::{PUT_BACK_DIRECTORY, RemedyTexts};
@@ -53,7 +53,8 @@ pub(crate) enum Reason {
         peer: NodeLabel,
         address: String,
         cluster_id: ClusterId,
-        objection: String,
+        objection: Refusal,
+        local: Box<Introduction>,
     },
     AwaitingLeader {
         peer: NodeLabel,
@@ -194,11 +195,9 @@ impl Reason {
                  the data directory at {address}, stop this node, and see kvd recover --help",
                 remedies.list_setting
             ),
-            Self::NotAMember { peer, address, cluster_id, objection } => format!(
-                "{peer} at {address} belongs to cluster {cluster_id}, but this node is not a member of it and serves \
-                 no requests until it is added. If this node is new, {}. If it is a member that has lost its data \
-                 directory, {PUT_BACK_DIRECTORY} {}. The peer reported: {objection}",
-                remedies.add_new, remedies.replace
+            Self::NotAMember { peer, address, cluster_id, objection, local } => format!(
+                "{peer} at {address} belongs to cluster {cluster_id}, but this unknown node is not a member of it. {}",
+                joining_advice(local, objection, remedies)
             ),
             Self::AwaitingLeader { peer, address, cluster_id } => format!(
                 "{peer} at {address} belongs to cluster {cluster_id}, which lists this node: waiting for the leader to \
@@ -220,6 +219,21 @@ impl Reason {
                     .to_owned()
             }
         }
+    }
+}
+
+fn joining_advice(local: &Introduction, objection: &Refusal, remedies: &RemedyTexts) -> String {
+    match objection {
+        Refusal::UnknownSender { holder: Some(holder), .. } => format!(
+            "Member {holder} has the same name. If its data directory still exists, use that directory in its latest \
+             state, never an older copy. If a majority is lost, see kvd recover --help. To replace that member, {}",
+            (remedies.replace_running)(&local.name, &local.peer_address, &local.client_address)
+        ),
+        Refusal::UnknownSender { .. } => format!(
+            "If that is the wrong cluster, correct {}. This node serves no requests until it is added: {}",
+            remedies.list_setting, remedies.add_new
+        ),
+        other => format!("If this node is new, {}. The peer reported: {other}", remedies.add_new),
     }
 }
 

@@ -139,7 +139,7 @@ fn no_cluster_is_created_if_a_listed_node_already_belongs_to_one() {
     let expecting = responded(Introduction { cluster_id: Some(ClusterId(7)), ..node(2) });
     let actual = wait_reason(1, [expecting, objecting]);
     assert!(
-        matches!(&actual, Reason::NotAMember { objection: reported, .. } if *reported == objection.to_string()),
+        matches!(&actual, Reason::NotAMember { objection: reported, .. } if *reported == objection),
         "{actual:?}"
     );
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::Args;
-use kv_client::escape::{printable, shell_operand};
+use kv_client::escape::{printable, shell_operand, shell_word};
 use kv_client::input::arguments::trim;
 use kv_client::protocol::{MemberChange, MemberRole, MemberStatus, NodeStatus, WishedMember, WishedRole};
 use kv_client::{Client, NodeError, Problem};
@@ -83,6 +83,11 @@ pub(crate) enum AddError {
     #[error("cannot get the ID of the node at {client} ({problem}): start the node, or add --id")]
     IdUnavailable { client: String, problem: Problem },
     #[error(
+        "cannot get the ID of the node at {client} ({problem}), which is the old member's address. If the new node \
+         has other addresses, add --peer HOST:PORT --client HOST:PORT. Otherwise, start the node"
+    )]
+    NothingAtOldAddress { client: String, problem: Problem },
+    #[error(
         "node {id} is not responding at {client} ({problem}). Adding an unreachable voter can cost the cluster \
          its quorum. Omit --voter to have the node promoted once it catches up, or use --force to add it anyway"
     )]
@@ -94,8 +99,11 @@ pub(crate) enum AddError {
     NameTaken { name: String, id: String, replace: String },
 }
 
-fn name_taken(global: &Global, member: &MemberStatus) -> AddError {
-    let replace = format!("{} {}", global.subcommand("member replace"), shell_operand(&member.name, ""));
+fn name_taken(global: &Global, member: &MemberStatus, requested: &WishedMember) -> AddError {
+    let peer = shell_word(&requested.peer_address);
+    let addresses = format!(" --peer {peer} --client {}", shell_word(&requested.client_address));
+    let replace =
+        format!("{} {}", global.subcommand("member replace"), shell_operand(&member.name, &addresses));
     AddError::NameTaken { name: member.name.clone(), id: member.node_id.clone(), replace }
 }
 
@@ -113,11 +121,12 @@ pub(crate) async fn add(client: &Client, global: &Global, args: AddArgs) -> Resu
         client: args.client,
         id: args.id,
         must_respond: args.voter && !args.force.on,
+        has_old_address: false,
     };
     let mut requested = new_node.resolve(client, global, &roster, role).await?;
     let id = format!("{:016x}", requested.id);
     if let Some(existing) = roster.by_name(&requested.name).filter(|member| member.node_id != id) {
-        return Err(name_taken(global, existing).into());
+        return Err(name_taken(global, existing, &requested).into());
     }
     let member = roster.by_id(&id);
     if role == WishedRole::Promotable && member.is_some_and(|member| member.role == MemberRole::Voter) {
@@ -198,18 +207,26 @@ async fn replace_member(
             return Ok(Replacement::already_added(newcomer));
         }
     };
+    let has_old_address = args.client.is_none();
+    let names_address = args.peer.is_some() || args.client.is_some();
     let new_node = NewNode {
         name: args.name.unwrap_or_else(|| old.name.clone()),
         peer: args.peer.unwrap_or_else(|| old.peer_address.clone()),
         client: args.client.unwrap_or_else(|| old.client_address.clone()),
         id: args.id,
         must_respond: false,
+        has_old_address,
     };
     let client_address = new_node.client.clone();
     let mut requested = new_node.resolve(client, global, roster, replacement_role(old.role)).await?;
     let (name, id) = (requested.name.clone(), format!("{:016x}", requested.id));
     if let Some(newcomer) = roster.by_id(&id) {
         if id == old.node_id || is_leaving(old) {
+            let has_moved = newcomer.peer_address != requested.peer_address
+                || newcomer.client_address != requested.client_address;
+            if names_address && has_moved {
+                return record_addresses(client, newcomer, requested, args.force.on).await;
+            }
             say!(
                 "note: the node at {} still identifies as member {id}, so it has not lost its data directory: \
                  nothing to change",
@@ -224,12 +241,25 @@ async fn replace_member(
     let name_conflict =
         roster.by_name(&name).filter(|member| ![&old.node_id, &id].contains(&&member.node_id));
     if let Some(existing) = name_conflict {
-        return Err(name_taken(global, existing).into());
+        return Err(name_taken(global, existing, &requested).into());
     }
     let role = requested.role;
     let changes = vec![MemberChange::Remove { id: parse_id(&old.node_id)? }, MemberChange::Put(requested)];
     let index = apply_changes(client, changes, args.force.on).await?;
     Ok(Replacement { name, id, role, index })
+}
+
+/// Corrects the addresses of a member that is already listed, and keeps its name and role.
+async fn record_addresses(
+    client: &Client,
+    member: &MemberStatus,
+    requested: WishedMember,
+    force: bool,
+) -> Result<Replacement> {
+    let listed = Replacement::already_added(member);
+    let moved = WishedMember { name: listed.name.clone(), role: listed.role, ..requested };
+    let index = apply_changes(client, vec![MemberChange::Put(moved)], force).await?;
+    Ok(Replacement { index, ..listed })
 }
 
 /// Returns the role to request for the node that replaces a member with this role.
@@ -251,6 +281,8 @@ struct NewNode {
     id: Option<String>,
     /// Whether the node must be running and answer a status request, even if `--id` is given.
     must_respond: bool,
+    /// Whether `client` is the replaced member's address, because the command names no other.
+    has_old_address: bool,
 }
 
 impl NewNode {
@@ -277,7 +309,19 @@ impl NewNode {
                     AddError::UnreachableVoter { client: self.client, id: id.clone(), problem }.into()
                 );
             }
-            (Err(_unreachable), Some(id)) => (parse_id(id)?, roster.leader.cluster_version),
+            (Err(_unreachable), Some(id)) => {
+                if self.has_old_address {
+                    say!(
+                        "note: no node responds at the old address {}. If the new node has other addresses, repeat \
+                         this command with --peer and --client",
+                        printable(&self.client)
+                    );
+                }
+                (parse_id(id)?, roster.leader.cluster_version)
+            }
+            (Err(NodeError { problem, .. }), None) if self.has_old_address => {
+                return Err(AddError::NothingAtOldAddress { client: self.client, problem }.into());
+            }
             (Err(NodeError { problem, .. }), None) => {
                 return Err(AddError::IdUnavailable { client: self.client, problem }.into());
             }
