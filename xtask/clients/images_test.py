@@ -124,7 +124,7 @@ class Container:
 
     def run(self, command):
         """Runs a command of the rollback, with the manual's shell function for Docker."""
-        [function] = manual("etcd.md", "Go back to etcd")[2]
+        [function] = manual("etcd-reference.md", "Rollback by deployment")[0]
         return run(f"{function}\n{command}", self.scratch, **self.settings)
 
 

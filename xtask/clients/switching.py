@@ -19,6 +19,7 @@ until: Any = etcd_json.until
 free_address: Any = nodes.free_address
 
 MANUAL = pathlib.Path(__file__).resolve().parents[2] / "docs/etcd.md"
+REFERENCE = MANUAL.with_name("etcd-reference.md")
 ALL_KEYS = {"key": b"\0", "range_end": b"\0"}
 BBOLT_MAGIC = 0xED0CDAED.to_bytes(4, "little")
 
@@ -26,8 +27,8 @@ Variables = dict[str, str]
 
 
 def blocks(heading: str, level: str = "###") -> list[str]:
-    """Returns the code blocks in a section."""
-    section = MANUAL.read_text().split(f"\n{level} {heading}\n")[1].split("\n##")[0]
+    """Returns the code blocks in a section of the guide or its reference."""
+    section = (MANUAL.read_text() + REFERENCE.read_text()).split(f"\n{level} {heading}\n")[1].split("\n##")[0]
     return re.findall(r"(?s)```sh\n(.*?)\n```", section)
 
 
@@ -94,14 +95,14 @@ class Site(contextlib.ExitStack):
 
     def restore(self, count: int) -> dict[str, subprocess.Popen[str]]:
         """Starts a cluster of kvd from the saved snapshot. Returns the processes by their addresses."""
-        (restore, start), members = manual("Mirror a live cluster")[0], self.members(count)
+        (restore, start), members = manual("Run a mirror")[0], self.members(count)
         for member in members:
             self.run(restore, member)
         return {address(member): self.start(start, member) for member in members}
 
     def restore_etcd(self, flags: str = "") -> Variables:
         """Starts etcd with one member from the saved snapshot. Returns its settings."""
-        [member], [[restore, _], _] = self.members(1), manual("Mirror a live cluster")
+        [member], [[restore, _], _] = self.members(1), manual("Run a mirror")
         self.run("etcdutl snapshot status etcd.db", {})
         self.run(restore.replace("kvd", "etcdutl").replace("--hold-leases 10m", flags), member)
         self.start("etcd --heartbeat-interval=20 --election-timeout=100", member)
@@ -112,7 +113,7 @@ class Import:
     """A running `kvctl import --keep-revisions`."""
 
     def __init__(self, site: Site, old: str, new: list[str]) -> None:
-        [command], variables = manual("Mirror a live cluster")[1], {"OLD": old, "NEW": ",".join(new)}
+        [command], variables = manual("Run a mirror")[1], {"OLD": old, "NEW": ",".join(new)}
         self.process = site.start(command, variables, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
 
     def catch_up(self) -> None:

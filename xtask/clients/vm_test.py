@@ -14,7 +14,7 @@ import time
 from base_images import import_programs
 from docker_shell import OWN, ROOT, run, workplace
 from kubeadm_test import IMAGE, PKI
-from switching import MANUAL
+from switching import MANUAL, REFERENCE
 from virtual_machine import boot, polls
 
 REPOSITORY = IMAGE["imageRepository"]
@@ -53,7 +53,7 @@ def say(text):
 
 def block(heading, command):
     """Returns the only code block of a section that contains the command."""
-    section = MANUAL.read_text().split(f"# {heading}\n")[1].split("\n##")[0]
+    section = (MANUAL.read_text() + REFERENCE.read_text()).split(f"# {heading}\n")[1].split("\n##")[0]
     blocks = re.findall(r"(?s)```sh\n(.*?)\n *```", section)
     found = [text for text in blocks if command in text]
     assert len(found) == 1, f"{MANUAL}: {heading!r} has {len(found)} blocks with {command!r} (expected 1)"
@@ -215,13 +215,13 @@ def static_pod(guest, etcd_image):
     assert store.read() == written
 
     written = store.write("kvd")
-    follow(guest, block("Go back to etcd", "mv /etc/kubernetes/manifests"))
+    follow(guest, block("Rollback by deployment", "mv /etc/kubernetes/manifests"))
     for _ in polls("the pod has stopped"):
         if container not in guest.run("ctr --namespace k8s.io tasks list --quiet"):
             break
-    roll_back(guest, block("Go back to etcd", "ctr "))
+    roll_back(guest, block("Rollback by deployment", "ctr "))
     configure_kubeadm(guest, {})
-    follow(guest, block("Go back to etcd", "phase etcd local"))
+    follow(guest, block("Rollback by deployment", "phase etcd local"))
     wait_for_pod(guest, etcd_image)
     assert store.read() == written
     store.write("etcd-again")

@@ -1,4 +1,5 @@
-//! Checks the startup table in docs/members.md against the decision logic. Set `KV_UPDATE_DOCS=1` to regenerate it.
+//! Checks the startup table in docs/members-reference.md against the decision logic.
+//! Set `KV_UPDATE_DOCS=1` to regenerate it.
 
 use std::{env, fs};
 
@@ -203,7 +204,7 @@ fn the_startup_table_in_the_manual_matches_the_decisions() {
             [Rules::KVD, Rules::ETCD, Rules::LIBRARY].map(|rules| outcome(&case, rules));
         table += &format!("| {directory} | {others} | {kvd} | {etcd} | {library} |\n");
     }
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/members.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/members-reference.md");
     let page = fs::read_to_string(path).unwrap();
     let (start, end) = (page.find(START).unwrap() + START.len(), page.find(END).unwrap());
     if env::var_os("KV_UPDATE_DOCS").is_some() {
