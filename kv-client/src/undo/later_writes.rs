@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Plan;
-use super::kubernetes::{Metadata, is_terminating};
+use super::kubernetes::{Metadata, is_object, is_terminating};
 use crate::escape::shell_bytes;
 
 const MAX_NAMED_KEYS: usize = 20;
@@ -33,6 +33,10 @@ pub struct LaterWrites {
 impl LaterWrites {
     /// Records a key's new value and lease, or its deletion. Calls must come in the order of their revisions.
     pub fn record(&mut self, key: &[u8], revision: u64, new: Option<(&[u8], u64)>) {
+        // A leased Kubernetes object is an Event, and some follow any restore point.
+        if new.is_some_and(|(value, lease)| lease != 0 && is_object(key, value)) {
+            return;
+        }
         if let Some((value, lease)) = new.filter(|(value, _)| !is_terminating(key, value)) {
             let has_owner = Metadata::of(value).is_some_and(|metadata| !metadata.owner_references.is_empty());
             self.existing.insert(key.to_vec(), Write { revision, through: u64::MAX, lease, has_owner });

@@ -6,7 +6,8 @@ use super::*;
 const WEB: &str = "/registry/deployments/shop/web";
 const API: &str = "/registry/deployments/shop/api";
 const SECRET: &str = "/registry/secrets/shop/password";
-const EVENT: &str = "/registry/events/shop/expired";
+const EVENT: &str = "/registry/events/shop/event";
+const EXPIRED: &str = "/registry/locks/shop/expired";
 const NEWER_KEYS: &str = "to include the newer keys";
 
 /// Returns a restore point, and the revision by which one object was created and another updated since.
@@ -28,8 +29,11 @@ async fn every_form_names_later_writes_and_leads_to_their_last_values() {
     client.delete(API).await.unwrap();
     client.delete(SECRET).await.unwrap();
     let lease = client.grant_lease(0, Duration::from_secs(60)).await.unwrap().value;
-    put(&client, EVENT, "", lease).await;
+    put(&client, EXPIRED, "", lease).await;
     client.revoke_lease(lease).await.unwrap();
+    let lease = client.grant_lease(0, Duration::from_secs(600)).await.unwrap().value;
+    put(&client, EVENT, object("event", &[]), lease).await;
+    client.delete(EVENT).await.unwrap();
 
     for source in ["--rev", "--to-revision"] {
         for (selection, named) in [
@@ -41,7 +45,7 @@ async fn every_form_names_later_writes_and_leads_to_their_last_values() {
         ] {
             let planned =
                 undo(&cluster, &format!("{selection} {source} {point} --as-of now")).await.succeeds();
-            for key in [WEB, API, SECRET, EVENT] {
+            for key in [WEB, API, SECRET, EVENT, EXPIRED] {
                 assert_eq!(
                     planned.err.contains(&format!("{key} was written")),
                     named.contains(&key),
