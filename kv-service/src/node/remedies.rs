@@ -1,6 +1,7 @@
 //! Advice that several error messages share. `kvd run`, `kvd etcd` and the library each have their own [`RemedyTexts`],
 //! so that a message names the flags and commands that its reader uses.
 
+#[cfg(feature = "server")]
 use kv_client::escape::{shell_operand, shell_word};
 
 /// The remedy for a missing data directory. Restoring an older copy of the directory is dangerous: the
@@ -62,6 +63,10 @@ impl RemedyTexts {
         add_command: "kvctl member add",
         add_new: "run kvctl member add",
         replace: REPLACE,
+        // Without the server, no node prints this advice, and kv-client is absent.
+        #[cfg(not(feature = "server"))]
+        replace_running: |_, _, _| "run kvctl member replace".to_owned(),
+        #[cfg(feature = "server")]
         replace_running: |name, peer, client| {
             let addresses = format!(" --peer {} --client {}", shell_word(peer), shell_word(client));
             format!("run kvctl member replace {}", shell_operand(name, &addresses))
