@@ -128,11 +128,14 @@ impl<M: StateMachine> Preference<'_, M> {
             } else {
                 let is_corrupt = !raft.may_vote || raft.first_hole.is_some() || raft.has_lost_snapshot();
                 let has_bad_disk = is_corrupt || raft.disk_is_full || raft.disk_hangs;
-                let is_behind = status.applied.index < earlier_commit;
-                let obstacle = has_bad_disk.then_some(Obstacle::Disk).or(local_obstacle().await);
-                let result = match obstacle.or_else(|| is_behind.then_some(Obstacle::Slow)) {
-                    Some(obstacle) => Err(obstacle),
-                    None => self.try_to_lead(&mut backoff, &files).await,
+                let result = if has_bad_disk {
+                    Err(Obstacle::Disk)
+                } else if let Some(obstacle) = local_obstacle().await {
+                    Err(obstacle)
+                } else if status.applied.index < earlier_commit {
+                    Err(Obstacle::Slow)
+                } else {
+                    self.try_to_lead(&mut backoff, &files).await
                 };
                 backoff.record_following(result);
                 reporter.report(result);

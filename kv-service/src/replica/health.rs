@@ -10,7 +10,9 @@ use raft_core::node::{Consistency, NodeHandle, NodeStatus, Observation};
 use raft_core::state_machine::StateMachine;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use super::comparison::Comparison;
 use super::protocol::Request;
+use super::schemas::Schemas;
 use super::versions::Versions;
 use super::{Difference, ReadError, Replica, deadline, lock};
 use crate::node::bootstrap::RecoveredLearner;
@@ -85,6 +87,14 @@ impl Health {
             sleep(CHECK_INTERVAL).await;
         }
     }
+}
+
+/// Why this replica's types or state may differ from the other members'.
+pub(super) fn state_problem<M: StateMachine>(
+    schemas: &Schemas,
+    comparison: &Comparison<M>,
+) -> Option<String> {
+    schemas.problem().or_else(|| comparison.problem())
 }
 
 fn local_problem(status: &NodeStatus, is_applying_stuck: bool) -> Option<Problem> {
@@ -181,7 +191,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     pub(super) fn state_problem(&self) -> Option<String> {
-        self.schemas.problem().or_else(|| self.comparison.problem())
+        state_problem(&self.schemas, &self.comparison)
     }
 
     fn leader_or_membership_problem(&self, observation: &Observation) -> Option<Problem> {

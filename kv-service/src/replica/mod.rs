@@ -88,7 +88,7 @@ use raft_net::{Local, Statistics};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{broadcast, watch};
-use tokio::task::{JoinError, JoinHandle, spawn_blocking};
+use tokio::task::{JoinError, JoinHandle};
 
 pub use crate::node::StartError;
 pub use crate::node::address::{Address, AddressError};
@@ -321,11 +321,7 @@ impl<M: StateMachine> Drop for Replica<M> {
     }
 }
 
-/// Runs `work` on a blocking thread, and propagates its panic. Fails only if the runtime is shutting down.
-async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, JoinError> {
-    join_blocking(spawn_blocking(work)).await
-}
-
+/// Waits for a blocking task, and propagates its panic. Fails only if the runtime is shutting down.
 async fn join_blocking<T>(task: JoinHandle<T>) -> Result<T, JoinError> {
     task.await.map_err(|error| match error.try_into_panic() {
         Ok(panic) => std::panic::resume_unwind(panic),

@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use super::changes::MembershipChanger;
 use super::comparison::Comparison;
-use super::health::Health;
+use super::health::{Health, state_problem};
 use super::members::address::AddressRecorder;
 use super::protocol::{Change, Request, SupportedVersions, UPGRADE_MARK};
 use super::schemas::Schemas;
@@ -92,7 +92,7 @@ impl<M: StateMachine> RequestHandler<M> {
     }
 
     fn states_differ(&self) -> bool {
-        self.schemas.problem().is_some() || self.comparison.problem().is_some()
+        state_problem(&self.schemas, &self.comparison).is_some()
     }
 
     async fn serve_lead_request(self: Arc<Self>, request: LeadRequest, responder: Responder) {

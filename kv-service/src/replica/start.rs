@@ -9,6 +9,7 @@ use raft_core::state_machine::StateMachine;
 use raft_net::Local;
 use raft_net::connector::Listener;
 use tokio::sync::{broadcast, oneshot, watch};
+use tokio::task::spawn_blocking;
 
 use super::comparison::Comparison;
 use super::ending::{self, ExitWatcher};
@@ -21,7 +22,7 @@ use super::requests::{HandlerParts, RequestHandler};
 use super::schemas::{Reflection, Schemas};
 use super::stop::Resources;
 use super::upgrade_snapshot::OldEntries;
-use super::{ExtraOptions, Options, Replica, recovery, run_blocking, streams, versions};
+use super::{ExtraOptions, Options, Replica, join_blocking, recovery, streams, versions};
 use crate::node::bootstrap::{self, Newcomer, Rules, SurvivorSearch};
 use crate::node::data_dir::{DataDirectory, FORMAT, Peers};
 use crate::node::proposals::Tags;
@@ -45,7 +46,8 @@ pub(super) async fn start<M: StateMachine>(
     let prepared = prepare(options, &extra, listener, supported, reflection).await;
     // Use a blocking thread, because loading a snapshot or closing a database after an error can block. If this future is
     // cancelled, that thread drops the replica, which stops it.
-    let launched = run_blocking(move || launch(prepared?, &extra, supported, state_machine, attach)).await;
+    let launching = spawn_blocking(move || launch(prepared?, &extra, supported, state_machine, attach));
+    let launched = join_blocking(launching).await;
     let replica = launched.map_err(|cancelled| StartError::Threads(cancelled.into()))??;
     // Return only once the node's task is running.
     replica.node().status().await;

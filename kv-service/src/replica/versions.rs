@@ -27,6 +27,7 @@ use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::comparison::Comparison;
+use super::health::state_problem;
 use super::lock;
 use super::proposals::Proposer;
 use super::protocol::{Difference, Request, SupportedVersions};
@@ -227,7 +228,7 @@ impl<M: StateMachine> Versions<M> {
         let mut checked = self.is_checked.subscribe();
         let is_checked =
             timeout(RESPONSE_TIMEOUT / 2, checked.wait_for(|is_checked| *is_checked)).await.is_ok();
-        let problem = self.comparison.problem().or_else(|| self.schemas.problem());
+        let problem = state_problem(&self.schemas, &self.comparison);
         let expected = if problem.is_none() { self.supported.allowed } else { 1 };
         let allowed = if is_checked { expected } else { 1 };
         Advertised { now: SupportedVersions { allowed, ..self.supported }, expected }

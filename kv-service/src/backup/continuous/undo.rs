@@ -36,9 +36,8 @@ struct Changes<'a> {
 
 #[derive(Clone, Default)]
 struct KeyHistory {
-    /// The revision of the first deletion.
-    deleted_at: Option<u64>,
-    /// The value and lease of the last write before that deletion.
+    was_deleted: bool,
+    /// The value and lease of the last write before the first deletion.
     last_write: Option<(Bytes, u64)>,
     was_recreated: bool,
 }
@@ -53,13 +52,13 @@ impl Observer for Changes<'_> {
             record_change(&mut self.writes, &record);
             let history = self.keys.entry(record.key().to_vec()).or_default();
             match record {
-                Record::Put(_) if history.deleted_at.is_some() => history.was_recreated = true,
+                Record::Put(_) if history.was_deleted => history.was_recreated = true,
                 // This write is part of the deletion.
                 Record::Put(pair) if is_terminating(pair.key, pair.value) => {}
                 Record::Put(pair) => {
                     history.last_write = store.get(pair.key).map(|found| (found.value, found.meta.lease));
                 }
-                Record::Delete { revision, .. } => history.deleted_at = history.deleted_at.or(Some(revision)),
+                Record::Delete { .. } => history.was_deleted = true,
             }
         }
     }

@@ -97,13 +97,19 @@ async fn a_lost_write_is_proposed_again_only_while_its_client_waits() {
     assert_eq!(stored, [(&b"k/awaited"[..], 1, revision)]);
 }
 
-#[tokio::test]
-async fn cancelled_writes_leave_their_connection_its_memory() {
-    let (mut cluster, [leader, follower, other]) = start::<3>().await;
+/// Restarts `follower` with the smallest memory limit, and writes the key `connected` through it.
+async fn connect_with_little_memory(cluster: &mut Cluster, follower: usize) -> Grpc {
     cluster.nodes[follower].restart_with(&["--memory-limit=128MiB"]);
     cluster.nodes[follower].wait_for_status().await;
     let grpc = Grpc::connect(&cluster.nodes[follower].client).await;
     put(&grpc, "connected", "").await;
+    grpc
+}
+
+#[tokio::test]
+async fn cancelled_writes_leave_their_connection_its_memory() {
+    let (mut cluster, [leader, follower, other]) = start::<3>().await;
+    let grpc = connect_with_little_memory(&mut cluster, follower).await;
     [leader, other].iter().for_each(|&node| cluster.nodes[node].kill());
     wait_until_leaderless(&cluster, follower).await;
     let read = || range(&grpc, RangeRequest { serializable: true, ..range_request("connected", "") });
@@ -152,10 +158,7 @@ async fn a_stream_and_its_login_get_a_retryable_error_before_the_first_leader() 
 #[tokio::test]
 async fn a_follower_with_little_memory_returns_the_whole_results_of_the_leader() {
     let (mut cluster, [_, follower, _]) = start::<3>().await;
-    cluster.nodes[follower].restart_with(&["--memory-limit=128MiB"]);
-    cluster.nodes[follower].wait_for_status().await;
-    let grpc = Grpc::connect(&cluster.nodes[follower].client).await;
-    put(&grpc, "connected", "").await;
+    let grpc = connect_with_little_memory(&mut cluster, follower).await;
     // The results are small at admission, because the transaction reads its own write.
     let mut operations = vec![Request::RequestRange(range_request("large", "")); 13];
     operations[0] = Request::RequestPut(put_request("large", vec![7; 1_000_000]));
