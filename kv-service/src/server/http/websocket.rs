@@ -59,7 +59,7 @@ pub(super) fn accept(
     response
 }
 
-/// Finds the token in the cookie `token`, or else among the subprotocols. Clients of etcd 3.4.9 omit [`BEARER`].
+/// Finds the token in the cookie `token`, or else among the subprotocols. etcd 3.4.9 clients omit [`BEARER`].
 fn browser_token(headers: &HeaderMap) -> Option<HeaderValue> {
     let cookie = list(headers, &COOKIE, ';').find_map(|cookie| cookie.strip_prefix("token="));
     let protocol = list(headers, &SEC_WEBSOCKET_PROTOCOL, ',').find(|protocol| *protocol != BEARER);

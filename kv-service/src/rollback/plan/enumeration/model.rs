@@ -31,7 +31,7 @@ fn name(at: usize) -> String {
     ["n1", "n2", "n3"][at].to_owned()
 }
 
-/// The files of etcd or of kvd on one machine.
+/// The etcd or kvd files on one machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Files {
     cluster: u64,
