@@ -43,6 +43,8 @@ pub(crate) struct RemedyTexts {
     /// The step that lets a running, empty node replace the member of the same name. Takes the node's name, peer
     /// address and client address.
     pub(crate) replace_running: fn(&str, &str, &str) -> String,
+    /// Where to read how to continue without a majority.
+    pub(crate) recovery_help: &'static str,
     /// The steps for a member that was left out when its cluster was recovered.
     pub(crate) rejoin: &'static str,
     /// The steps for a node that was removed.
@@ -71,6 +73,7 @@ impl RemedyTexts {
             let addresses = format!(" --peer {} --client {}", shell_word(peer), shell_word(client));
             format!("run kvctl member replace {}", shell_operand(name, &addresses))
         },
+        recovery_help: "kvd recover --help",
         rejoin: "move the data aside, start the node with --join-existing and with the recovered node in \
                  --join, and add it with kvctl member add",
         add_again: "add it again with kvctl member add (you can keep or empty its data directory)",
@@ -95,6 +98,7 @@ impl RemedyTexts {
              variables"
                 .to_owned()
         },
+        recovery_help: Self::KVD.recovery_help,
         rejoin: "run etcdctl member add against the recovered node, and start the rejoining node with the printed \
              environment variables and an empty data directory",
         add_again: "run etcdctl member add, and start the node with the printed environment variables and an empty data \
@@ -114,6 +118,7 @@ impl RemedyTexts {
         add_new: "call add_member",
         replace: "call replace_member on a member",
         replace_running: |_, _, _| Self::LIBRARY.replace.to_owned(),
+        recovery_help: "\"Backups and disaster recovery\" in the library guide",
         rejoin: "start the replica with an empty directory and with only the recovered replica in its list, and \
                  call add_member",
         add_again: "call add_member on a member",

@@ -192,8 +192,8 @@ impl Reason {
             Self::NoReservation { address, error } => format!(
                 "the node listed as {address} cannot tell this node its reserved id ({error}): start a majority of \
                  the cluster's members, or correct {}. If a majority of the members have lost their data, keep \
-                 the data directory at {address}, stop this node, and see kvd recover --help",
-                remedies.list_setting
+                 the data directory at {address}, stop this node, and see {}",
+                remedies.list_setting, remedies.recovery_help
             ),
             Self::NotAMember { peer, address, cluster_id, objection, local } => format!(
                 "{peer} at {address} belongs to cluster {cluster_id}, but this unknown node is not a member of it. {}",
@@ -226,7 +226,8 @@ fn joining_advice(local: &Introduction, objection: &Refusal, remedies: &RemedyTe
     match objection {
         Refusal::UnknownSender { holder: Some(holder), .. } => format!(
             "Member {holder} has the same name. If its data directory still exists, use that directory in its latest \
-             state, never an older copy. If a majority is lost, see kvd recover --help. To replace that member, {}",
+             state, never an older copy. If a majority is lost, see {}. To replace that member, {}",
+            remedies.recovery_help,
             (remedies.replace_running)(&local.name, &local.peer_address, &local.client_address)
         ),
         Refusal::UnknownSender { .. } => format!(
@@ -370,6 +371,24 @@ pub(super) fn recovered_learner_message(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_replica_is_not_sent_to_the_commands_of_the_server() {
+        let local = Introduction {
+            id: NodeId::new(2).unwrap(),
+            newest_version: 1,
+            name: "n1".to_owned(),
+            peer_address: "a:7201".to_owned(),
+            client_address: "a:7101".to_owned(),
+            join: Vec::new(),
+            statements: Vec::new(),
+            cluster_id: None,
+        };
+        let refusal = Refusal::UnknownSender { cluster_id: ClusterId(7), holder: NodeId::new(1) };
+        assert!(joining_advice(&local, &refusal, RemedyTexts::KVD).contains("kvd recover"));
+        let advice = joining_advice(&local, &refusal, RemedyTexts::LIBRARY);
+        assert!(advice.contains("replace_member") && !advice.contains("kvd"), "{advice}");
+    }
 
     #[test]
     fn only_a_restore_gets_the_advice_to_empty_a_directory() {
