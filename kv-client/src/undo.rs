@@ -61,7 +61,8 @@ pub struct Plan {
     /// For a Kubernetes namespace, the known periods in which it was active, oldest first.
     #[serde(default)]
     pub lifetimes: Vec<Lifetime>,
-    /// Whether it is known that no selected key exists at `revision` or at `as_of`.
+    /// Whether it is known that no selected key exists at `revision` or at `as_of`. Such a plan has no steps, so it is
+    /// never saved, and this field is not part of the plan file's format.
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub selects_nothing: bool,

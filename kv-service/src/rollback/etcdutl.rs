@@ -22,11 +22,9 @@ const LOCK_FILE: &str = "running";
 pub(super) const OLD_TOOL_WARNING: &str = "warning: etcdctl 3.4 restored this state, so etcd 3.6 and later cannot \
     start on it. If you run such an etcd, first put its etcdutl on the PATH and repeat this command.";
 
-/// Whether [`restore`] would run an etcd 3.4 tool, or `None` if no tool reports its version.
-pub(super) fn is_old_tool() -> Option<bool> {
-    let output = RESTORE_TOOLS.into_iter().find_map(|program| tool(program).arg("version").output().ok())?;
-    let text = String::from_utf8_lossy(&output.stdout);
-    Some(text.split_once("version: ")?.1.starts_with("3.4."))
+/// Whether [`restore`] would run `etcdutl`, whose every version records the members in the database.
+pub(super) fn has_etcdutl() -> bool {
+    tool("etcdutl").arg("version").output().is_ok()
 }
 
 fn tool(program: &str) -> Command {

@@ -20,6 +20,7 @@ use anyhow::{Result, bail};
 use kv_client::command::Secret;
 
 use crate::INITIAL_CLUSTER_VERSION;
+use crate::backup::etcd::directory::EtcdDirectory;
 use crate::backup::{Backup, convert};
 use crate::config::RollbackConfig;
 use crate::memory::Allowance;
@@ -97,16 +98,13 @@ pub(crate) fn install(settings: &RollbackConfig, paths: &[PathBuf]) -> Result<Ve
     drop(data);
     mimalloc::collect(true);
 
-    let mut is_from_old_tool = false;
     if let Some(receipt) = &mut local_member.receipt
-        && receipt.is_from_old_tool
         && local_member.is_unused
+        && !EtcdDirectory::database_lists_members(&directories.data)?
+        && etcdutl::has_etcdutl()
     {
-        is_from_old_tool = true;
-        if etcdutl::is_old_tool() == Some(false) {
-            // No state has an empty token, so the newer tool restores even the same state again.
-            receipt.token.clear();
-        }
+        // No state has an empty token, so the newer tool restores even the same state again.
+        receipt.token.clear();
     }
     let target = plan::choose(&headers)?;
     let summary = match plan::action(&target, &headers, &local_member)? {
@@ -120,9 +118,7 @@ pub(crate) fn install(settings: &RollbackConfig, paths: &[PathBuf]) -> Result<Ve
             "moved etcd's files back"
         }
         Action::Restore { state, member, replaced } => {
-            is_from_old_tool = etcdutl::is_old_tool() == Some(true);
-            let receipt =
-                Receipt { token: state.token.clone(), replaced: replaced.clone(), is_from_old_tool };
+            let receipt = Receipt { token: state.token.clone(), replaced: replaced.clone() };
             let restore = |scratch: &Path| etcdutl::restore(&exports[state.source], state, member, scratch);
             swap::replace(&directories, &receipt, restore)?;
             "installed the newest state"
@@ -130,7 +126,9 @@ pub(crate) fn install(settings: &RollbackConfig, paths: &[PathBuf]) -> Result<Ve
     };
     let mut lines = vec![format!("{}: {summary}", directories.data.display())];
     lines.extend(describe(&target));
-    lines.extend(is_from_old_tool.then(|| etcdutl::OLD_TOOL_WARNING.to_owned()));
+    if matches!(target, Target::Converted(_)) && !EtcdDirectory::database_lists_members(&directories.data)? {
+        lines.push(etcdutl::OLD_TOOL_WARNING.to_owned());
+    }
     Ok(lines)
 }
 

@@ -53,9 +53,6 @@ pub(super) struct Member {
 pub(super) struct Receipt {
     pub(super) token: String,
     pub(super) replaced: Position,
-    /// Whether `etcdctl` 3.4 restored the state. Release 0.1.7 ignores this.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) is_from_old_tool: bool,
 }
 
 impl Position {

@@ -102,6 +102,12 @@ impl EtcdDirectory {
         Ok(!try_lock(dir, &open_database(dir)?)?)
     }
 
+    /// Whether the database itself lists the members. After a restore by etcd 3.4, only the WAL does.
+    pub(crate) fn database_lists_members(dir: &Path) -> Result<bool, BackupError> {
+        let head = read_between_commits(dir, &open_database(dir)?, read::read_head)?;
+        Ok(!head.members.is_empty())
+    }
+
     /// Reads the directory without locking it. If etcd is running, this may fail or report a spurious gap in the WAL.
     pub(crate) fn peek(dir: &Path, log_dir: Option<&Path>) -> Result<Self, BackupError> {
         Self::load(dir, log_dir, open_database(dir)?, u64::MAX)

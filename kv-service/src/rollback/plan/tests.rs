@@ -143,11 +143,7 @@ fn an_installed_state_is_replaced_only_until_etcd_has_used_it() {
         (&newer, true, Wal::Open, "Restore n3"),
         (&newer, false, Wal::Open, "UsedByEtcd"),
     ] {
-        let receipt = Some(Receipt {
-            token: token(&headers(&same)),
-            replaced: served(1, 2, 8),
-            is_from_old_tool: false,
-        });
+        let receipt = Some(Receipt { token: token(&headers(&same)), replaced: served(1, 2, 8) });
         check(exports, &LocalMember { position: unmigrated(1), receipt, is_unused, wal }, expected);
     }
 }

@@ -130,7 +130,6 @@ impl Machine {
         let receipt = self.receipt.map(|(token, files)| Receipt {
             token: format!("kvd-{token:032x}"),
             replaced: Export { etcd: None, kvd: Some(files) }.position(at),
-            is_from_old_tool: false,
         });
         let wal = if self.is_fenced { Wal::Fenced } else { Wal::Open };
         LocalMember { position, receipt, is_unused: self.is_unused, wal }
