@@ -17,10 +17,11 @@ from typing import Any
 import grpc  # type: ignore[import-untyped]
 from etcd_json import LIMIT, encode
 from google.protobuf import descriptor_pb2, json_format, message_factory  # type: ignore[import-untyped]
+from harness.repository import ROOT
 
 Json = dict[str, Any]
 
-DEFINITIONS = pathlib.Path(__file__).resolve().parents[2] / "kv-client/proto"
+DEFINITIONS = ROOT / "kv-client/proto"
 
 # For each path of the JSON API: the gRPC method, and the start of the names of its two messages.
 METHODS = {

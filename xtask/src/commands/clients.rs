@@ -60,32 +60,60 @@ const CLIENTS: [Client; 27] = [
     Client { name: "etcdctl-3.5", program: "etcdctl.py", needs: &["etcd-3.5"] },
     Client { name: "python-etcd3", program: "python_etcd3.py", needs: &["python"] },
     Client { name: "python-etcd3gw", program: "python_etcd3gw.py", needs: &["python"] },
-    Client { name: "websockets", program: "websocket_test.py", needs: &["python", "etcd-3.4.9", "etcd-3.5"] },
+    Client {
+        name: "websockets",
+        program: "compatibility/websocket_test.py",
+        needs: &["python", "etcd-3.4.9", "etcd-3.5"],
+    },
     Client { name: "rust-etcd-client", program: "rust-etcd-client", needs: &["rust"] },
-    Client { name: "proxy", program: "proxy_test.py", needs: &["grpc", "proxies"] },
+    Client { name: "proxy", program: "compatibility/grpc_proxy_test.py", needs: &["grpc", "proxies"] },
     Client { name: "patroni", program: "patroni.py", needs: &["python", "postgresql"] },
     Client { name: "kubernetes", program: "kubernetes.py", needs: &["kubernetes"] },
-    Client { name: "kubernetes-undo", program: "kubernetes_undo_test.py", needs: &["kubernetes"] },
-    Client { name: "kubeadm", program: "kubeadm_test.py", needs: &["etcd-3.5", "kubernetes"] },
-    Client { name: "debian", program: "debian_test.py", needs: &["etcd-3.5", "etcd-3.4-server"] },
-    Client { name: "certificates", program: "certificates_test.py", needs: &["etcd-3.5"] },
-    Client { name: "variables", program: "variables_test.py", needs: &["etcd-3.5"] },
-    Client { name: "restore", program: "restore_test.py", needs: &["etcd-3.5"] },
-    Client { name: "restore-3.4", program: "restore_test.py", needs: &["etcd-3.4-server"] },
-    Client { name: "way-back", program: "way_back_test.py", needs: &["etcd-newest", "etcd-3.5"] },
-    Client { name: "takeover", program: "takeover_test.py", needs: &["etcd-3.5", "etcd-3.4-server"] },
-    Client { name: "migration", program: "migration_test.py", needs: &["etcd-newest", "etcd-3.5"] },
-    Client { name: "migration-faults", program: "migration_faults_test.py", needs: &["etcd-3.5"] },
-    Client { name: "runbooks", program: "runbooks_test.py", needs: &["etcd-3.5"] },
-    Client { name: "runbooks-etcd", program: "runbooks_test.py", needs: &["etcd-3.5"] },
-    Client { name: "switch", program: "switch_test.py", needs: &["etcd-3.5"] },
+    Client { name: "kubernetes-undo", program: "undo/configmaps_test.py", needs: &["kubernetes"] },
+    Client { name: "kubeadm", program: "deployments/kubeadm_test.py", needs: &["etcd-3.5", "kubernetes"] },
+    Client {
+        name: "debian",
+        program: "deployments/debian_unit_test.py",
+        needs: &["etcd-3.5", "etcd-3.4-server"],
+    },
+    Client {
+        name: "certificates",
+        program: "compatibility/certificate_chains_test.py",
+        needs: &["etcd-3.5"],
+    },
+    Client { name: "variables", program: "deployments/environment_variables_test.py", needs: &["etcd-3.5"] },
+    Client { name: "restore", program: "migration/snapshot_restore_test.py", needs: &["etcd-3.5"] },
+    Client {
+        name: "restore-3.4",
+        program: "migration/snapshot_restore_test.py",
+        needs: &["etcd-3.4-server"],
+    },
+    Client { name: "way-back", program: "rollback/round_trip_test.py", needs: &["etcd-newest", "etcd-3.5"] },
+    Client {
+        name: "takeover",
+        program: "migration/takeover_test.py",
+        needs: &["etcd-3.5", "etcd-3.4-server"],
+    },
+    Client {
+        name: "migration",
+        program: "migration/binary_swap_test.py",
+        needs: &["etcd-newest", "etcd-3.5"],
+    },
+    Client { name: "migration-faults", program: "migration/interruption_test.py", needs: &["etcd-3.5"] },
+    Client { name: "runbooks", program: "deployments/runbooks_test.py", needs: &["etcd-3.5"] },
+    Client { name: "runbooks-etcd", program: "deployments/runbooks_test.py", needs: &["etcd-3.5"] },
+    Client { name: "switch", program: "migration/documented_commands_test.py", needs: &["etcd-3.5"] },
     Client {
         name: "kubernetes-switch",
-        program: "kubernetes_switch_test.py",
+        program: "migration/api_server_test.py",
         needs: &["etcd-3.5", "kubernetes"],
     },
     // Needs a recent etcd: before 3.5.28, any client could raise alarms and transfer leadership.
-    Client { name: "administration", program: "administration_test.py", needs: &["etcd-newest", "grpc"] },
+    Client {
+        name: "administration",
+        program: "administration/comparison_test.py",
+        needs: &["etcd-newest", "grpc"],
+    },
     Client { name: "comparison", program: "comparison.py", needs: &["etcd-3.5"] },
     Client { name: "comparison-grpc", program: "comparison.py", needs: &["etcd-3.5", "grpc"] },
 ];
@@ -185,9 +213,8 @@ pub(crate) fn run(args: &ClientArgs, bin_dir: &Path) -> Result<ExitCode> {
 
 /// Tests the container images. If `compiles` is set, the binaries are compiled in the Dockerfile's build stage.
 pub(crate) fn run_images(bin_dir: &Path, compiles: bool) -> Result<ExitCode> {
-    let mut test = Command::new("python3");
-    test.arg("-B").arg(scripts_dir().join("images_test.py")).arg(bin_dir);
-    test.args([install("etcd-3.5")?, install("kubernetes")?]);
+    let mut test = script_command(Command::new("python3"), "installation/container_images_test.py");
+    test.arg(bin_dir).args([install("etcd-3.5")?, install("kubernetes")?]);
     command::status(test.args(compiles.then_some("--compile")))
 }
 
@@ -195,13 +222,9 @@ pub(crate) fn run_images(bin_dir: &Path, compiles: bool) -> Result<ExitCode> {
 /// store holding 100,000 objects.
 pub(crate) fn run_undo(bin_dir: &Path) -> Result<ExitCode> {
     let bin_dirs = [bin_dir.to_owned(), install("etcd-3.5")?, install("kubernetes")?];
-    let test = |script: &str| {
-        let mut python = Command::new("python3");
-        python.arg("-B").arg(scripts_dir().join(script)).args(&bin_dirs);
-        python
-    };
-    command::run(&mut test("accidents_undo_test.py"))?;
-    command::status(test("namespace_undo_test.py").arg("--fill=100000"))
+    let test = |script: &str| script_command(Command::new("python3"), script);
+    command::run(test("undo/accidents_test.py").args(&bin_dirs))?;
+    command::status(test("undo/namespace_test.py").args(&bin_dirs).arg("--fill=100000"))
 }
 
 /// Fails the leader `rounds` times in each way, under etcd clients and a Kubernetes API server.
@@ -209,9 +232,9 @@ pub(crate) fn run_failover(bin_dir: &Path, rounds: u32) -> Result<ExitCode> {
     let bin_dirs = [bin_dir.to_owned(), install("kubernetes")?];
     let inherited = env::var_os("PATH").unwrap_or_default();
     let path = env::join_paths(bin_dirs.into_iter().chain(env::split_paths(&inherited)))?;
-    let mut test = Command::new(install("grpc")?.join("python3"));
-    test.env("PATH", path).env("PYTHONDONTWRITEBYTECODE", "1").env("PYTHONUNBUFFERED", "1");
-    test.arg(scripts_dir().join("failover_test.py")).arg(format!("--rounds={rounds}"));
+    let python = Command::new(install("grpc")?.join("python3"));
+    let mut test = script_command(python, "failover/leader_failure_test.py");
+    test.env("PATH", path).env("PYTHONUNBUFFERED", "1").arg(format!("--rounds={rounds}"));
     command::status(test.arg("--logs").arg(workspace::target()?.join("failover")))
 }
 
@@ -221,18 +244,12 @@ pub(crate) fn run_migration(bin_dir: &Path) -> Result<ExitCode> {
     let inherited = env::var_os("PATH").unwrap_or_default();
     let path = env::join_paths(bin_dirs.into_iter().chain(env::split_paths(&inherited)))?;
     for (script, options) in [
-        ("preflight_test.py", &[][..]),
-        ("rollback_test.py", &["--all"]),
-        ("rollback_slips_test.py", &[]),
-        ("aged_migration_test.py", &["--runs=40"]),
+        ("migration/preflight_test.py", &[][..]),
+        ("rollback/command_test.py", &["--all"]),
+        ("rollback/operator_errors_test.py", &[]),
+        ("migration/aged_cluster_test.py", &["--runs=40"]),
     ] {
-        command::run(
-            Command::new("python3")
-                .arg("-B")
-                .arg(scripts_dir().join(script))
-                .args(options)
-                .env("PATH", &path),
-        )?;
+        command::run(script_command(Command::new("python3"), script).args(options).env("PATH", &path))?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -242,23 +259,20 @@ pub(crate) fn run_vm(bin_dir: &Path, only: Option<VmPart>) -> Result<ExitCode> {
     install("vm")?;
     let installed = workspace::target()?.join("clients");
     let run_script = |script: &str, subject: &Path| {
-        command::run(
-            Command::new("python3").arg("-B").arg(scripts_dir().join(script)).arg(subject).arg(&installed),
-        )
+        command::run(script_command(Command::new("python3"), script).arg(subject).arg(&installed))
     };
     if only.is_none_or(|part| part == VmPart::Production) {
-        run_script("production_test.py", &super::package::build_for_tests(bin_dir)?)?;
+        run_script("deployments/production_test.py", &super::package::build_for_tests(bin_dir)?)?;
     }
     if only.is_none_or(|part| part == VmPart::Migration) {
-        run_script("vm_test.py", bin_dir)?;
+        run_script("migration/systemd_kubelet_test.py", bin_dir)?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Builds the release artifacts and tests them outside the repository.
 pub(crate) fn run_installation() -> Result<ExitCode> {
-    let mut test = workspace::command("python3");
-    test.arg("-B").arg(scripts_dir().join("installation_test.py"));
+    let mut test = script_command(workspace::command("python3"), "installation/release_artifacts_test.py");
     command::status(test.args([workspace::target()?, install("etcd-3.5")?]))
 }
 
@@ -272,7 +286,7 @@ fn install(package: &str) -> Result<PathBuf> {
 
 /// Runs clusters in memory-limited containers.
 pub(crate) fn run_memory(bin_dir: &Path) -> Result<ExitCode> {
-    command::status(Command::new("python3").arg("-B").arg(scripts_dir().join("memory_test.py")).arg(bin_dir))
+    command::status(script_command(Command::new("python3"), "deployments/memory_limit_test.py").arg(bin_dir))
 }
 
 impl Worker<'_> {
@@ -301,7 +315,8 @@ impl Worker<'_> {
         let mut command = Command::new("timeout");
         command.args(["--kill-after=10", &seconds.to_string()]);
         if client.program.ends_with(".py") {
-            command.arg("python3").arg(scripts_dir().join(client.program));
+            command.arg("python3");
+            command = script_command(command, client.program);
         } else {
             command.arg(client.program);
         }
@@ -341,6 +356,19 @@ impl Worker<'_> {
             ("PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION", protobuf.into()),
         ])
     }
+}
+
+/// Makes `python`, a command line that ends with the interpreter, run `script`, a path in `xtask/clients`.
+pub(crate) fn script_command(mut python: Command, script: &str) -> Command {
+    python.arg("-B");
+    if script.contains('/') {
+        let module = script.trim_end_matches(".py").replace('/', ".");
+        python.env("PYTHONPATH", scripts_dir()).arg("-m").arg(module);
+    } else {
+        // Patroni would inherit `PYTHONPATH`, and import our `patroni.py` instead of its own package.
+        python.arg(scripts_dir().join(script));
+    }
+    python
 }
 
 fn scripts_dir() -> PathBuf {

@@ -1,7 +1,7 @@
 //! `test conformance`: runs the storage tests of Kubernetes' API server against `kvd`.
 //!
 //! `xtask/clients/install.sh` unpacks the Debian packages of Go and of the API server's source code. We then copy in
-//! `kubernetes_server.go`, which makes the tests start `kvd` instead of an embedded etcd. The sources and test logs go
+//! `test_server.go`, which makes the tests start `kvd` instead of an embedded etcd. The sources and test logs go
 //! to `conformance/` under the target directory.
 
 use std::fs;
@@ -79,7 +79,7 @@ impl Sources {
             command::display_path(&sources.0)
         );
         let server = sources.package("storage/etcd3/testserver").join("test_server.go");
-        fs::copy(scripts.join("kubernetes_server.go"), &server)
+        fs::copy(scripts.join("conformance/test_server.go"), &server)
             .with_context(|| format!("cannot write {}", server.display()))?;
         // Keep only the file that the tests need. The rest import most of client-go, which takes minutes to compile.
         for file in files_in(&sources.package("util/flowcontrol"), ".go")? {

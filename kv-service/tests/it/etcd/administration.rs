@@ -1,5 +1,5 @@
 //! Tests administrative requests in the cases where the store's native rules differ from etcd's.
-//! `xtask/clients/administration_test.py` compares the responses with a real etcd.
+//! `xtask/clients/administration/comparison_test.py` compares the responses with a real etcd.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use raft_net::connector::TcpConnector;

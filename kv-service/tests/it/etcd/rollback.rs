@@ -1,4 +1,4 @@
-//! Saves and converts backups in etcd's format. `xtask/clients/way_back_test.py` restores them in a real etcd.
+//! Saves and converts backups in etcd's format. `xtask/clients/rollback/round_trip_test.py` restores them in a real etcd.
 
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;

@@ -1,5 +1,5 @@
 //! Restores snapshots with `etcdutl`'s flags, then catches up with the source using `kvctl import --keep-revisions`.
-//! `xtask/clients/restore_test.py` compares the results with a real etcd.
+//! `xtask/clients/migration/snapshot_restore_test.py` compares the results with a real etcd.
 
 use std::fs;
 use std::path::Path;

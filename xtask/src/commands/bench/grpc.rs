@@ -1,7 +1,7 @@
 //! The benchmarks that start their own clusters: `bench --etcd` (comparison with etcd), `bench --distance` (round trips
 //! over a high-latency link) and `bench --turns` (longest event loop iteration).
 //!
-//! Other programs take the measurements: `clients/side_by_side.py` for `--etcd`, `clients/bench_distance.py` for
+//! Other programs take the measurements: `clients/bench/side_by_side.py` for `--etcd`, `clients/bench/distance.py` for
 //! `--distance`, and the `grpc_bench` example for `--turns` and for the `minimal` row of `--etcd`.
 
 use std::path::{Path, PathBuf};
@@ -11,6 +11,7 @@ use anyhow::{Context, Result};
 use clap::ValueEnum;
 
 use super::tools::{Tools, version};
+use crate::commands::clients::script_command;
 use crate::machine::Machine;
 use crate::{build, command, workspace};
 
@@ -163,9 +164,9 @@ fn run_distance(args: &GrpcArgs, tools: &Tools) -> Result<ExitCode> {
     let (bin_dir, kvd_version) = args.kvd()?;
     println!("Machine: {}.\nVersions: kvd {kvd_version}, etcd {etcd_version}.", Machine::detect());
     // The mount namespace releases the script's tmpfs mounts even if the script is killed.
-    let mut script = Command::new("unshare");
-    script.arg("--mount").arg(python);
-    script.arg("-B").arg(workspace::root().join("xtask/clients/bench_distance.py"));
+    let mut unshare = Command::new("unshare");
+    unshare.arg("--mount").arg(python);
+    let mut script = script_command(unshare, "bench/distance.py");
     script.arg("--etcd").arg(etcd).arg("--kvd").arg(bin_dir.join("kvd"));
     command::status(&mut script)
 }
@@ -232,8 +233,7 @@ fn side_by_side_command(
         .context("cannot run python3, which every benchmark except --rows minimal needs")?;
     let needs_grpc = rows.iter().any(|row| matches!(row, Row::Footprint | Row::Large));
     let python = if needs_grpc { tools.grpc_python()? } else { PathBuf::from("python3") };
-    let mut script = Command::new(python);
-    script.arg("-B").arg(workspace::root().join("xtask/clients/side_by_side.py"));
+    let mut script = script_command(Command::new(python), "bench/side_by_side.py");
     let values = rows.iter().filter(|&&row| row != Row::Minimal).filter_map(Row::to_possible_value);
     script.args(values.map(|value| value.get_name().to_owned()));
     script.arg(format!("--megabytes={}", args.megabytes.unwrap_or(DEFAULT_MEGABYTES)));
