@@ -10,7 +10,7 @@ import shutil
 import subprocess
 
 from harness.crash_injection import build_killer, killed_at
-from harness.members import Member, files, restart, stop
+from harness.members import ETCDS, Member, files, restart, stop
 from harness.migration_site import Site, until
 from harness.repository import ROOT
 from rollback.procedure import EXPORT, FSYNCS, INSTALL, go_back
@@ -199,18 +199,15 @@ def changed_members_come_from_the_data(site):
 
 
 def an_old_restore_tool_gets_a_warning(site):
-    """Stands in for etcdctl 3.4, whose restored database lists no members."""
+    """etcdctl 3.4 restores a database that lists no members."""
     [member] = migrated(site, 1)
     expected = member.state()
     stop([member])
     member.run(EXPORT)
-    tool = site.folder / "old-tools/etcdctl"
-    tool.parent.mkdir()
-    version = 'if [ "$1" = version ]; then echo "etcdctl version: 3.4.23"; exit; fi'
-    tool.write_text(f'#!/bin/sh\n{version}\nexec {shutil.which("etcdutl")} "$@"\n')
-    tool.chmod(0o755)
+    # PATH has the programs of etcd 3.5 first, and then those of 3.4.
+    old_tools = pathlib.Path(ETCDS[1]).parent
     for summary in "installed the newest state", "already installed":
-        output = member.run(f"PATH={tool.parent} {shutil.which('kvd')} rollback install ./*.export")
+        output = member.run(f"PATH={old_tools} {shutil.which('kvd')} rollback install ./*.export")
         assert summary in output and "etcd 3.6" in output, output
     for summary in "installed the newest state", "already installed":
         output = member.run(INSTALL)
