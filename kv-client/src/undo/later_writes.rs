@@ -74,9 +74,10 @@ impl LaterWrites {
         let Some((count, revision)) = self.best_revision() else { return };
         let total = self.deleted.len();
         plan.later_revision = Some(revision);
+        let keys = if total == 1 { "1 key was".to_owned() } else { format!("{total} keys were") };
         plan.warnings.push(format!(
-            "{total} keys were written after this restore point and then deleted, so this undo does not restore \
-             their last values. Revision {revision}, just before a deletion, has {count} of them"
+            "{keys} written after this restore point and then deleted, so this undo does not restore the last \
+             values. Revision {revision}, just before a deletion, has {count} of them"
         ));
         let mut named = Vec::from_iter(&self.deleted);
         named.sort_by_key(|(_, write)| (write.has_owner, Reverse(write.through)));
@@ -87,6 +88,13 @@ impl LaterWrites {
         }
         if total > MAX_NAMED_KEYS {
             plan.warnings.push(format!("and so were {} more keys", total - MAX_NAMED_KEYS));
+        }
+        // The history does not tell which deletions were the mistake.
+        if self.before_deletions.first().is_some_and(|first| *first < revision) {
+            plan.warnings.push(format!(
+                "some deletions came before revision {revision}, so an undo to it alone does not reverse them. If \
+                 they are part of the mistake, apply that undo first, and then this plan"
+            ));
         }
     }
 

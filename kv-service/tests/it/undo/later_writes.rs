@@ -9,6 +9,7 @@ const SECRET: &str = "/registry/secrets/shop/password";
 const EVENT: &str = "/registry/events/shop/event";
 const EXPIRED: &str = "/registry/locks/shop/expired";
 const NEWER_KEYS: &str = "to include the newer keys";
+const BOTH_UNDOS: &str = "apply that undo first, and then this plan";
 
 /// Returns a restore point, and the revision by which one object was created and another updated since.
 async fn write_around_a_point(client: &Client) -> (u64, u64) {
@@ -63,6 +64,8 @@ async fn every_form_names_later_writes_and_leads_to_their_last_values() {
     let planned = undo(&cluster, &format!("/registry/ --prefix --to-revision {point}")).await.succeeds();
     assert!(planned.err.contains(API) && !planned.err.contains(SECRET), "{planned:?}");
 
+    assert!(!planned.err.contains(BOTH_UNDOS), "{planned:?}");
+
     let done = undo(&cluster, &format!("-n shop --rev {point} --as-of now --yes")).await.succeeds();
     assert!(
         done.err.contains("was restored, except for") && done.err.contains(&format!("--rev {last_good} "))
@@ -71,6 +74,29 @@ async fn every_form_names_later_writes_and_leads_to_their_last_values() {
     let by_key = done.err.lines().find_map(|line| line.split_once("by its key: ")).unwrap().1;
     apply(&cluster, &run(&cluster, &by_key.replace("KEY", SECRET)).await).await;
     assert_eq!(state(&client).await, expected);
+}
+
+#[tokio::test]
+async fn a_later_revision_inside_the_mistake_does_not_replace_the_plan() {
+    let (cluster, client) = start_with_backup().await;
+    create_namespace(&client).await;
+    for source in ["--rev", "--to-revision"] {
+        for selection in ["-n shop", "/registry/ --prefix"] {
+            put(&client, WEB, object("web", &[]), 0).await;
+            let point = put(&client, SECRET, "old", 0).await;
+            client.delete(WEB).await.unwrap();
+            put(&client, SECRET, "rotated", 0).await;
+            client.delete(SECRET).await.unwrap();
+
+            let planned =
+                undo(&cluster, &format!("{selection} {source} {point} --as-of now")).await.succeeds();
+            assert!(planned.err.contains(BOTH_UNDOS), "{planned:?}");
+            apply(&cluster, &run_suggested(&cluster, &planned, NEWER_KEYS).await).await;
+            let done = run_suggested(&cluster, &planned, "to apply this plan").await;
+            assert!(client.get(WEB).await.unwrap().value.is_some(), "{done:?}");
+            assert_eq!(client.get(SECRET).await.unwrap().value.unwrap().bytes, b"rotated"[..], "{done:?}");
+        }
+    }
 }
 
 #[tokio::test]
