@@ -123,7 +123,9 @@ impl Maintenance<'_> {
         };
         let due = self.shared.with_target(job).await?;
         let Some(current) = current else { return Ok(u64::MAX) };
-        current.has_full.store(due != FullBackupDue::Missing, Ordering::Relaxed);
+        if due == FullBackupDue::Missing {
+            *locked(&current.full_backup) = None;
+        }
         match due {
             FullBackupDue::After(bytes) => Ok(bytes),
             FullBackupDue::Missing | FullBackupDue::Stale => self.take_full_backup(&current).await,
@@ -184,11 +186,11 @@ impl Maintenance<'_> {
             let integrity = &mut *locked(&integrity);
             let object =
                 full::upload_and_verify(target, integrity, &shipped.directory, store, time_ms, data_dir)?;
-            Ok(integrity.max_replay_bytes(target, &object))
+            Ok((integrity.max_replay_bytes(target, &object), object.key))
         };
-        let max_replay_bytes = self.shared.with_target(job).await?;
+        let (max_replay_bytes, key) = self.shared.with_target(job).await?;
         self.last_full_at = Some(Instant::now());
-        current.has_full.store(true, Ordering::Relaxed);
+        *locked(&current.full_backup) = Some(key);
         Ok(max_replay_bytes)
     }
 }
@@ -211,7 +213,7 @@ fn due_after_verifying(
     stale_cutoff_ms: Option<u64>,
 ) -> io::Result<FullBackupDue> {
     // Set this first, so that the reported lag does not grow during the downloads below.
-    current.has_full.store(full::newest(our_chain).is_some(), Ordering::Relaxed);
+    *locked(&current.full_backup) = full::newest(our_chain).map(|full| full.key.clone());
     let due = full::due(target, integrity, our_chain, stale_cutoff_ms);
     match (due, our_chain.full_backups().next_back()) {
         (FullBackupDue::After(_), Some(newest)) if !integrity.is_newest_intact(target, newest)? => {

@@ -234,7 +234,8 @@ fn needs_new_chain(coverages: &[(&Chain, Coverage)]) -> bool {
     })
 }
 
-/// A leader starts a new chain as soon as its last upload has disappeared, so these steps need no restart.
+/// A leader takes a full backup as soon as its last one has disappeared, so these steps need no restart. The moved
+/// directory keeps its name, by which an undo finds its cluster.
 fn healing_steps(location: &Location, cluster: &str) -> String {
     const PROBLEM: &str = "Later uploads cannot be restored until the next full backup.";
     if cluster.is_empty() {
@@ -242,14 +243,16 @@ fn healing_steps(location: &Location, cluster: &str) -> String {
     }
     let path = location.full_path(cluster);
     let command = match location {
-        Location::Directory(_) => format!("mv -- {} ELSEWHERE", shell_bytes(path.as_bytes())),
+        Location::Directory(_) => format!("mv -t ELSEWHERE -- {}", shell_bytes(path.as_bytes())),
         Location::Bucket { .. } => {
-            format!("aws s3 mv --recursive {} ELSEWHERE", shell_bytes(format!("{path}/").as_bytes()))
+            let source = shell_bytes(format!("{path}/").as_bytes());
+            let destination = shell_bytes(format!("s3://ELSEWHERE/{cluster}/").as_bytes());
+            format!("aws s3 mv --recursive {source} {destination}")
         }
     };
     format!(
         "\n{PROBLEM} If this cluster is running, start a new backup chain now:\n  \
-         1. Move its directory to a new place outside the target, where its intact ranges stay restorable:\n     \
+         1. Move its directory into another one, outside the target, where its intact ranges stay restorable:\n     \
          {command}\n  \
          2. Leave the nodes running. The leader notices within seconds, and uploads a new full backup.\n  \
          3. Run kvd snapshot verify again.\n"

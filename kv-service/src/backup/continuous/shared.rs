@@ -54,10 +54,16 @@ pub(super) struct Shared {
 #[derive(Default)]
 pub(super) struct ActiveChain {
     pub(super) progress: Mutex<UploadProgress>,
-    /// Whether the end of the chain can be restored from a full backup.
-    pub(super) has_full: AtomicBool,
+    /// The key of the full backup from which the end of the chain can be restored, if there is one.
+    pub(super) full_backup: Mutex<Option<String>>,
     /// Whether the maintenance task is waiting for entries to be uploaded so that it can store a full backup.
     pub(super) flush_requested: AtomicBool,
+}
+
+impl ActiveChain {
+    pub(super) fn has_full(&self) -> bool {
+        locked(&self.full_backup).is_some()
+    }
 }
 
 #[derive(Clone, Debug, Default)]

@@ -17,7 +17,7 @@ use super::health::Activity;
 use super::names::UPLOAD_INTERVAL;
 use super::retention;
 use super::shared::{ActiveChain, Leadership, Shared, UploadProgress, locked, was_skewed};
-use super::upload_cursor::{Position, PositionLost, Writer};
+use super::upload_cursor::{Position, PositionLost, Writer, require_object};
 use crate::store::journal::HistoryPoint;
 use crate::store::{Store, VERSION_5};
 
@@ -87,7 +87,7 @@ impl Shipper<'_> {
         shared.health.set_leading(true);
         let mut backoff = FAILURE_BACKOFF;
         loop {
-            let had_full = self.active_chain.has_full.load(Ordering::Relaxed);
+            let had_full = self.active_chain.has_full();
             let result = self.upload_or_fall_back().await;
             let delay = match &result {
                 Ok(()) if self.position.is_none() => FAILURE_BACKOFF,
@@ -99,7 +99,7 @@ impl Shipper<'_> {
             let has_work = || {
                 self.full_segments_end().is_some()
                     || self.active_chain.flush_requested.load(Ordering::Relaxed)
-                    || self.active_chain.has_full.load(Ordering::Relaxed) != had_full
+                    || self.active_chain.has_full() != had_full
             };
             let is_running = shared.wait(delay, || has_ended() || (result.is_ok() && has_work())).await;
             if !is_running || has_ended() {
@@ -196,8 +196,13 @@ impl Shipper<'_> {
     async fn ship(&mut self, index: u64, mark: Option<Mark>) -> io::Result<()> {
         let Some(mut position) = self.position.take() else { return Ok(()) };
         let began = Instant::now();
+        let full_backup = locked(&self.active_chain.full_backup).clone();
         let job = move |_: &Shared, writer: Writer<'_>| {
-            let shipped = position.ship(writer, index, mark);
+            let shipped = position.ship(writer, index, mark).and_then(|bytes| {
+                // A slow move of the chain, or an expiry rule, takes the full backup but leaves the latest entries.
+                require_object(writer.target, full_backup.as_deref())?;
+                Ok(bytes)
+            });
             Ok((position, shipped))
         };
         let (position, shipped) = self.shared.with_target(job).await?;
@@ -212,7 +217,7 @@ impl Shipper<'_> {
         *locked(&self.active_chain.progress) =
             UploadProgress { directory: position.path.clone(), index, time_ms: position.time_ms, bytes };
         *locked(&self.shared.active_chain) = Some(Arc::clone(&self.active_chain));
-        if self.active_chain.has_full.load(Ordering::Relaxed) {
+        if self.active_chain.has_full() {
             self.shared.health.record_restorable(index, began);
         }
         Ok(())

@@ -58,6 +58,16 @@ impl PositionLost {
     }
 }
 
+/// Fails with [`PositionLost`] if there is a `key`, and its object has disappeared.
+pub(super) fn require_object(target: &dyn Target, key: Option<&str>) -> io::Result<()> {
+    match key {
+        Some(key) if !target.exists(key)? => {
+            Err(io::Error::other(PositionLost::ObjectMissing(key.to_owned())))
+        }
+        _ => Ok(()),
+    }
+}
+
 fn journal_fingerprints(journal: &Journal, first: u64, last: u64) -> io::Result<Fingerprints> {
     let mut fingerprints = Fingerprints::new();
     let mut next = first.max(journal.first_index());
@@ -129,11 +139,7 @@ impl Position {
     /// Uploads all entries through `index`, and then the mark (idle heartbeat). Returns their uncompressed size.
     pub(super) fn ship(&mut self, writer: Writer<'_>, index: u64, mut mark: Option<Mark>) -> io::Result<u64> {
         // Check that the last upload still exists, to detect a target that has been wiped.
-        if let Some(last) = &self.last_object
-            && !writer.target.exists(&last.key)?
-        {
-            return Err(io::Error::other(PositionLost::ObjectMissing(last.key.clone())));
-        }
+        require_object(writer.target, self.last_object.as_ref().map(|last| last.key.as_str()))?;
         let mut bytes = 0;
         while self.next_index <= index {
             let segment = writer
