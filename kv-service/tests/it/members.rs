@@ -234,6 +234,21 @@ async fn a_replacement_that_was_recorded_at_the_old_addresses_can_be_corrected()
 }
 
 #[tokio::test]
+async fn a_replacement_with_the_old_id_changes_no_address() {
+    let cluster = Cluster::start(3);
+    cluster.client().put(b"key", b"value").await.unwrap();
+    let old = cluster.follower().await;
+    cluster.nodes[old].wait_for_value("key", b"value").await;
+    let id = cluster.nodes[old].wait_for_status().await.node_id;
+    let Node { name, peer, .. } = &cluster.nodes[old];
+    let flags = ["--id", &id, "--peer", "127.0.0.1:1", "--client", "127.0.0.1:1"];
+    let refused = cluster.kvctl(&[&["member", "replace", name], &flags[..]].concat()).await;
+    assert!(refused.code != Some(0) && refused.err.contains("omit --id"), "{refused:?}");
+    let members = cluster.leader_status().await.members;
+    assert!(members.iter().any(|member| member.node_id == id && member.peer_address == *peer));
+}
+
+#[tokio::test]
 async fn a_repeated_replacement_by_a_node_with_another_name_has_no_effect() {
     let mut cluster = Cluster::start(3);
     let removed = cluster.follower().await;

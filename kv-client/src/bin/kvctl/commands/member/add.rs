@@ -97,6 +97,10 @@ pub(crate) enum AddError {
          {replace}"
     )]
     NameTaken { name: String, id: String, replace: String },
+    #[error(
+        "{id} is the ID of the existing member {name}, not of a new node: start the new node, and omit --id"
+    )]
+    ExistingId { name: String, id: String },
 }
 
 fn name_taken(global: &Global, member: &MemberStatus, requested: &WishedMember) -> AddError {
@@ -209,6 +213,7 @@ async fn replace_member(
     };
     let has_old_address = args.client.is_none();
     let names_address = args.peer.is_some() || args.client.is_some();
+    let names_id = args.id.is_some();
     let new_node = NewNode {
         name: args.name.unwrap_or_else(|| old.name.clone()),
         peer: args.peer.unwrap_or_else(|| old.peer_address.clone()),
@@ -224,12 +229,16 @@ async fn replace_member(
         if id == old.node_id || is_leaving(old) {
             let has_moved = newcomer.peer_address != requested.peer_address
                 || newcomer.client_address != requested.client_address;
-            if names_address && has_moved {
+            // If the leader has reached the member, its recorded addresses were not a mistake.
+            if names_address && has_moved && !newcomer.has_answered {
                 return record_addresses(client, newcomer, requested, args.force.on).await;
             }
+            if names_address && has_moved && names_id {
+                return Err(AddError::ExistingId { name: newcomer.name.clone(), id }.into());
+            }
             say!(
-                "note: the node at {} still identifies as member {id}, so it has not lost its data directory: \
-                 nothing to change",
+                "note: the node at {} is already member {id}, and has that member's data directory: nothing to \
+                 change",
                 printable(&client_address)
             );
             return Ok(Replacement::already_added(newcomer));
