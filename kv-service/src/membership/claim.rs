@@ -24,6 +24,9 @@ pub(super) async fn claim(
         ClaimAnswer::Decided(Ok(id)) => Reservation::Granted(id),
         ClaimAnswer::Decided(Err(Denial::NotFound)) => Reservation::Missing,
         ClaimAnswer::Decided(Err(Denial::AddressTaken { id, name })) => Reservation::Taken { id, name },
+        ClaimAnswer::Decided(Err(denial @ Denial::NameTaken(_))) => Reservation::Denied(format!(
+            "{denial} (if this node replaces that member, remove it with etcdctl member remove)"
+        )),
         ClaimAnswer::Decided(Err(denial)) => Reservation::Denied(denial.to_string()),
         ClaimAnswer::Open { is_reserved } => Reservation::Undecided { is_reserved },
         ClaimAnswer::NoCluster => return None,

@@ -309,7 +309,8 @@ impl Objection {
             }
             Self::NotAdded { address } => format!(
                 "the cluster has no member with the peer address {address}: run etcdctl member add first, and start \
-                 this node with the environment variables that it prints"
+                 this node with the environment variables that it prints. If this node replaces a lost member, \
+                 begin with etcdctl member remove for that member"
             ),
             Self::Bootstrapped { id, name } => format!(
                 "member {name} ({id}) at this peer address has already been bootstrapped with another data \

@@ -142,6 +142,7 @@ async fn a_wiped_member_returns_only_after_it_is_removed_and_added() {
     eventually("the removal", async || remove(&grpc, old).await.ok()).await;
     node.start();
     assert_exits_with(node, "run etcdctl member add first").await;
+    node.wait_for_log("begin with etcdctl member remove").await;
 
     let new = add(&grpc, url(&node.peer), false).await.unwrap().id;
     node.start();
