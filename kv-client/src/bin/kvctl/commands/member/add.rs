@@ -237,8 +237,8 @@ async fn replace_member(
                 return Err(AddError::ExistingId { name: newcomer.name.clone(), id }.into());
             }
             say!(
-                "note: the node at {} is already member {id}, and has that member's data directory: nothing to \
-                 change",
+                "note: the node at {} still identifies as member {id}, so it has not lost its data directory: \
+                 nothing to change",
                 printable(&client_address)
             );
             return Ok(Replacement::already_added(newcomer));
