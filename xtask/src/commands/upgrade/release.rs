@@ -23,9 +23,11 @@ pub(crate) enum Release {
     V0_1_5,
     #[value(name = "0.1.6")]
     V0_1_6,
-    #[default]
     #[value(name = "0.1.7")]
     V0_1_7,
+    #[default]
+    #[value(name = "0.1.8")]
+    V0_1_8,
 }
 
 impl Release {
@@ -46,7 +48,7 @@ impl Release {
             Self::V0_1_2 => 3,
             Self::V0_1_3 => 4,
             Self::V0_1_4 | Self::V0_1_5 | Self::V0_1_6 => 5,
-            Self::V0_1_7 => 6,
+            Self::V0_1_7 | Self::V0_1_8 => 6,
         }
     }
 
@@ -59,6 +61,7 @@ impl Release {
             Self::V0_1_5 => "ffbb4232",
             Self::V0_1_6 => "0039dea0",
             Self::V0_1_7 => "37b16055",
+            Self::V0_1_8 => "b5382e0b",
         }
     }
 }
