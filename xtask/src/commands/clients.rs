@@ -55,7 +55,7 @@ struct Client {
     needs: &'static [&'static str],
 }
 
-const CLIENTS: [Client; 27] = [
+const CLIENTS: [Client; 28] = [
     Client { name: "etcdctl-3.4", program: "etcdctl.py", needs: &["etcd-3.4", "etcd-3.5"] },
     Client { name: "etcdctl-3.5", program: "etcdctl.py", needs: &["etcd-3.5"] },
     Client { name: "python-etcd3", program: "python_etcd3.py", needs: &["python"] },
@@ -94,6 +94,7 @@ const CLIENTS: [Client; 27] = [
         program: "migration/takeover_test.py",
         needs: &["etcd-3.5", "etcd-3.4-server"],
     },
+    Client { name: "saved-directories", program: "migration/saved_directories_test.py", needs: &[] },
     Client {
         name: "migration",
         program: "migration/binary_swap_test.py",
