@@ -4,6 +4,7 @@
 //! names. `make.sh` in that directory creates such archives. Their members have the fixed addresses `127.0.61.1` to
 //! `127.0.61.3`, so one test opens their data directories, one after the other. A backup can be restored anywhere.
 
+mod preferred_leader;
 mod replicas;
 
 use std::collections::BTreeSet;
@@ -15,6 +16,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use futures_util::future::join_all;
 use kv_client::command::Secret;
 use kv_client::protocol::{
     Credentials, HelloRefusal, PREAMBLE, ServerHello, Welcome, decode_head, encode_head,
@@ -211,7 +213,7 @@ fn archives() -> Vec<String> {
     let files = fs::read_dir(fixtures()).expect("the directory exists").flatten();
     let names = files.map(|file| file.file_name().to_string_lossy().into_owned());
     let names: Vec<_> = names.filter(|name| name.ends_with(".tar.gz")).collect();
-    assert!(names.len() >= 60, "{names:?}");
+    assert!(names.len() >= 70, "{names:?}");
     names
 }
 
@@ -295,8 +297,8 @@ async fn the_backups_of_each_release_restore_and_accept_writes() {
 
 /// The quick run's share of the tests above.
 #[tokio::test]
-async fn a_cluster_of_release_0_1_7_opens_with_its_keys() {
-    let mut fixture = Fixture::unpack("37b16055-snapshot.tar.gz");
+async fn a_cluster_of_release_0_1_8_opens_with_its_keys() {
+    let mut fixture = Fixture::unpack("b5382e0b-snapshot.tar.gz");
     fixture.move_to_own_network();
     fixture.start();
     assert!(Some(fixture.kvctl(1, "export").await) == fixture.text("expected.jsonl"));
@@ -332,7 +334,7 @@ fn the_compressed_backup_of_release_0_1_7_is_read_with_its_keys() {
 
 #[tokio::test]
 async fn an_undo_resumes_from_the_plan_file_of_a_release() {
-    tokio::join!(resume_undo("0039dea0-undo.tar.gz"), resume_undo("37b16055-undo.tar.gz"));
+    join_all(["0039dea0-undo.tar.gz", "37b16055-undo.tar.gz", "b5382e0b-undo.tar.gz"].map(resume_undo)).await;
 }
 
 async fn resume_undo(archive: &str) {
