@@ -243,7 +243,7 @@ def main():
         (an_earlier_release_rolls_back, "ffbb4232-kvd-etcd"),
         (an_earlier_release_rolls_back, "0039dea0-kvd-etcd"),
         (exports_of_a_release_install, "0039dea0-kvd-etcd"),
-        *((test, "37b16055-kvd-etcd") for test in release_tests),
+        *itertools.product(release_tests, ["37b16055-kvd-etcd", "b5382e0b-kvd-etcd"]),
     ):
         print(test.__name__, flush=True)
         with Site() as site:
