@@ -17,21 +17,12 @@ import sys
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from typing import Any
 
 from bench.api_server import NAMESPACE, ApiServer
-from bench.cluster import LIMIT, Certificates, Cluster, Process, Store
-from failover.callers import (
-    LARGE_KEY,
-    LARGE_VALUE,
-    PREFIX,
-    Callers,
-    GrpcClient,
-    Step,
-    random_name,
-)
+from bench.cluster import LIMIT, Cluster
+from failover.callers import Callers, Step, random_name
+from failover.cluster import KVD, Network, SecureCluster
 from harness import machines
-from harness.json_client import Failure
 
 FAULTS = ("killed", "frozen", "blackholed", "stopped", "transferred")
 API_SERVER_ROUNDS = 3
@@ -39,50 +30,9 @@ API_SERVER_CALLERS = 8
 API_SERVER_MEMBER = "n1"
 
 
-class ProductionCluster(Cluster):
-    def __init__(self, scratch: pathlib.Path, logs: pathlib.Path) -> None:
-        self.machines = {f"n{number}": machines.Machine(scratch, number) for number in (1, 2, 3)}
-        # As in etcd, the JSON gateway refuses a certificate with a CommonName.
-        tls = Certificates(scratch, [machine.address for machine in self.machines.values()], "O=failover")
-        flags = [f"--backup-to={scratch}/backup", "--memory-limit=512MiB"]
-        super().__init__(logs, Store("kvd", ("kvd", "etcd")), flags, tls=tls)
-        for name, machine in self.machines.items():
-            self.clients[name] = f"{machine.address}:2379"
-            self.peers[name] = f"https://{machine.address}:2380"
-
-    def start(self, name: str, command: Sequence[str], **options: Any) -> Process:
-        if name in self.machines:
-            command = [*self.machines[name].enter(), *command]
-        return super().start(name, command, **options)
-
-    def request(self, member: str, path: str, **request: Any) -> Any:
-        return self.call(member, path, request)
-
-    def enable_authentication(self) -> None:
-        """Adds `root`, and the restricted user `app` for the callers."""
-        request = functools.partial(self.request, "n1")
-        for name in "root", "app":
-            request("auth/role/add", name=name)
-            request("auth/user/add", name=name, password=name)
-            request("auth/user/grant", user=name, role=name)
-        permission = {"permType": "READWRITE", "key": PREFIX, "range_end": PREFIX + b"\xff"}
-        request("auth/role/grant", name="app", perm=permission)
-        request("auth/enable")
-        with contextlib.closing(GrpcClient(self, "n1", self.log_in("app"))) as client:
-            client.call("kv/put", key=LARGE_KEY, value=LARGE_VALUE)
-            try:
-                client.call("kv/put", key=b"forbidden")
-            except Failure as error:
-                assert "PERMISSION_DENIED" in str(error), error
-            else:
-                raise Failure("the restricted user can write outside its prefix")
-
-    def log_in(self, user: str) -> str:
-        return str(self.request("n1", "auth/authenticate", name=user, password=user)["token"])
-
-    def transfer(self, leader: str) -> None:
-        target = self.call(self.other_than(leader), "maintenance/status")["header"]["member_id"]
-        self.request(leader, "maintenance/transfer-leadership", targetID=target)
+class ProductionCluster(SecureCluster):
+    def __init__(self, network: Network, logs: pathlib.Path) -> None:
+        super().__init__(network, logs, KVD, network.production_flags)
 
     def has_replaced(self, leader: str) -> bool:
         statuses = [self.call(name, "maintenance/status") for name in self.names if name != leader]
@@ -209,15 +159,14 @@ def main() -> int:
     with machines.network() as scratch:
         options = parser.parse_args(sys.argv[2:])
         options.logs.mkdir(exist_ok=True)
-        subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-        with ProductionCluster(scratch, options.logs) as cluster:
+        network = Network(scratch)
+        with ProductionCluster(network, options.logs) as cluster:
             print(f"a failure leaves the logs in {cluster.logs}")
             cluster.enable_authentication()
             print("etcd clients:")
             results = [etcd_clients_survive(cluster, fault) for fault in FAULTS * options.rounds]
             print(f"Kubernetes API server on {API_SERVER_MEMBER}:")
-            root = Certificates(scratch, subject="CN=root")
-            server = ApiServer("kube-apiserver", cluster, root, [API_SERVER_MEMBER])
+            server = ApiServer("kube-apiserver", cluster, network.root_tls, [API_SERVER_MEMBER])
             for fault in FAULTS * min(options.rounds, API_SERVER_ROUNDS):
                 results.append(api_server_survives(cluster, server, fault))
     print(f"{sum(results)} of {len(results)} leader changes caused no error")

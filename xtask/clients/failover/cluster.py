@@ -1,0 +1,106 @@
+"""The cluster of the failover tests: three members with mutual TLS, each in its own network namespace."""
+
+import contextlib
+import functools
+import pathlib
+import subprocess
+from collections.abc import Sequence
+from typing import Any
+
+from bench.cluster import Certificates, Cluster, Process, Store
+from failover.callers import LARGE_KEY, LARGE_VALUE, PREFIX, GrpcClient
+from harness.json_client import Failure
+from harness.machines import Machine
+
+ETCD = Store("etcd", ("etcd",))
+KVD = Store("kvd", ("kvd", "etcd"))
+
+
+class Network:
+    """The machines and certificates, which one cluster after another can use."""
+
+    def __init__(self, scratch: pathlib.Path) -> None:
+        subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+        self.machines = {f"n{number}": Machine(scratch, number) for number in (1, 2, 3)}
+        addresses = [machine.address for machine in self.machines.values()]
+        # As in etcd, the JSON gateway refuses a certificate with a CommonName.
+        self.tls = Certificates(scratch, addresses, "O=failover")
+        self.root_tls = Certificates(scratch, subject="CN=root")
+        self.production_flags = [f"--backup-to={scratch}/backup", "--memory-limit=512MiB"]
+        # etcd's default tokens end a new watch by chance, if its member has yet to apply the login.
+        self.jwt_flags = [f"--auth-token=jwt,priv-key={self.tls.key},sign-method=ES256,ttl=1h"]
+
+
+class SecureCluster(Cluster):
+    def __init__(self, network: Network, logs: pathlib.Path, store: Store, flags: Sequence[str]) -> None:
+        super().__init__(logs, store, flags, tls=network.tls)
+        self.machines = network.machines
+        for name, machine in self.machines.items():
+            self.clients[name] = f"{machine.address}:2379"
+            self.peers[name] = f"https://{machine.address}:2380"
+
+    def start(self, name: str, command: Sequence[str], **options: Any) -> Process:
+        if name in self.machines:
+            command = [*self.machines[name].enter(), *command]
+        return super().start(name, command, **options)
+
+    def request(self, member: str, path: str, **request: Any) -> Any:
+        return self.call(member, path, request)
+
+    def enable_authentication(self) -> None:
+        """Adds `root`, and the restricted user `app` for the callers."""
+        request = functools.partial(self.request, "n1")
+        for name in "root", "app":
+            request("auth/role/add", name=name)
+            request("auth/user/add", name=name, password=name)
+            request("auth/user/grant", user=name, role=name)
+        permission = {"permType": "READWRITE", "key": PREFIX, "range_end": PREFIX + b"\xff"}
+        request("auth/role/grant", name="app", perm=permission)
+        request("auth/enable")
+        with contextlib.closing(GrpcClient(self, "n1", self.log_in("app"))) as client:
+            client.call("kv/put", key=LARGE_KEY, value=LARGE_VALUE)
+            try:
+                client.call("kv/put", key=b"forbidden")
+            except Failure as error:
+                assert "PERMISSION_DENIED" in str(error), error
+            else:
+                raise Failure("the restricted user can write outside its prefix")
+
+    def log_in(self, user: str, member: str = "n1") -> str:
+        with contextlib.closing(self.connection(member)) as client:
+            return str(client.call("auth/authenticate", name=user, password=user)["token"])
+
+    def as_root(self, member: str, path: str, **request: Any) -> Any:
+        """Logs in and sends a request, until both succeed."""
+        responses = []
+
+        def succeeds() -> bool:
+            with contextlib.suppress(Failure):
+                self.token = self.log_in("root", member)
+                responses.append(self.request(member, path, **request))
+            return bool(responses)
+
+        self.until(f"{path} at {member}", succeeds, pause=0.1)
+        return responses[0]
+
+    def etcdctl(self, user: str, *words: str, members: Sequence[str] = ()) -> list[str]:
+        """Returns a command line that uses `members`, by default all."""
+        assert self.tls
+        endpoints = ",".join(map(self.client_url, members or self.names))
+        tls = [f"--cacert={self.tls.ca}", f"--cert={self.tls.certificate}", f"--key={self.tls.key}"]
+        return ["etcdctl", f"--endpoints={endpoints}", *tls, f"--user={user}:{user}", *words]
+
+    def kill_nodes(self, names: Sequence[str]) -> None:
+        processes = [self.running.pop(name) for name in names]
+        for process in processes:
+            process.kill()
+        for process in processes:
+            process.wait()
+
+    def start_nodes(self, names: Sequence[str]) -> None:
+        for name in names:
+            self.start_node(name)
+
+    def transfer(self, leader: str) -> None:
+        target = self.call(self.other_than(leader), "maintenance/status")["header"]["member_id"]
+        self.request(leader, "maintenance/transfer-leadership", targetID=target)
