@@ -3,6 +3,7 @@
 //! `xtask/clients` contains a script for each client. Installed tools, script output and cluster data go to `clients/`
 //! under the target directory.
 
+use std::collections::BTreeMap;
 use std::env;
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -11,6 +12,7 @@ use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use clap::ValueEnum;
 
 use crate::cluster::Cluster;
 use crate::skips::{self, Skips};
@@ -40,9 +42,20 @@ pub(crate) struct ClientArgs {
     seed: Option<u64>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum VmPart {
     Production,
+    Migration,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum FailoverEvent {
+    Leader,
+    Restart,
+    EarlyMember,
+    NoQuorum,
+    NoRejoin,
+    Removal,
     Migration,
 }
 
@@ -228,15 +241,37 @@ pub(crate) fn run_undo(bin_dir: &Path) -> Result<ExitCode> {
     command::status(test("undo/namespace_test.py").args(&bin_dirs).arg("--fill=100000"))
 }
 
-/// Fails the leader `rounds` times in each way, under etcd clients and a Kubernetes API server.
-pub(crate) fn run_failover(bin_dir: &Path, rounds: u32) -> Result<ExitCode> {
-    let bin_dirs = [bin_dir.to_owned(), install("kubernetes")?];
+/// Runs real clients through the events in `only`, or through all events. Leader failures and migrations repeat
+/// `rounds` times.
+pub(crate) fn run_failover(bin_dir: &Path, rounds: u32, only: &[FailoverEvent]) -> Result<ExitCode> {
+    let events = if only.is_empty() { FailoverEvent::value_variants() } else { only };
+    let mut scripts: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for event in events {
+        let name = event.to_possible_value().expect("no event is hidden");
+        let (script, option) = match event {
+            FailoverEvent::Leader => ("failover/leader_failure_test.py", format!("--rounds={rounds}")),
+            FailoverEvent::Migration => ("failover/surviving_watches_test.py", format!("--rounds={rounds}")),
+            _ => ("failover/member_events_test.py", format!("--event={}", name.get_name())),
+        };
+        scripts.entry(script).or_default().push(option);
+    }
+    let mut bin_dirs = vec![bin_dir.to_owned()];
+    for package in ["etcd-newest", "etcd-3.5", "kubernetes", "postgresql", "python"] {
+        bin_dirs.push(install(package)?);
+    }
     let inherited = env::var_os("PATH").unwrap_or_default();
     let path = env::join_paths(bin_dirs.into_iter().chain(env::split_paths(&inherited)))?;
-    let python = Command::new(install("grpc")?.join("python3"));
-    let mut test = script_command(python, "failover/leader_failure_test.py");
-    test.env("PATH", path).env("PYTHONUNBUFFERED", "1").arg(format!("--rounds={rounds}"));
-    command::status(test.arg("--logs").arg(workspace::target()?.join("failover")))
+    let (python, logs) = (install("grpc")?.join("python3"), workspace::target()?.join("failover"));
+    let mut result = ExitCode::SUCCESS;
+    for (script, options) in scripts {
+        let mut test = script_command(Command::new(&python), script);
+        test.env("PATH", &path).env("PYTHONUNBUFFERED", "1").args(options).arg("--logs").arg(&logs);
+        let status = command::status(&mut test)?;
+        if status != ExitCode::SUCCESS {
+            result = status;
+        }
+    }
+    Ok(result)
 }
 
 /// Runs the preflight, migration and rollback tests that are too slow for CI.

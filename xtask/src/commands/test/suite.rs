@@ -23,7 +23,7 @@ pub(super) enum Suite {
     Images,
     /// Clusters under cgroup memory limits. Needs Docker, 30 minutes and 40 GB of disk
     Memory,
-    /// Leader failures that clients must not notice. Needs user namespaces, iproute2 and 5 minutes
+    /// Real clients through leader failures, restarts and removals. Needs user namespaces, iproute2 and 15 minutes
     Failover,
     /// Undoing the manual's accidents under a real Kubernetes control plane. Needs 15 minutes
     Undo,
@@ -58,9 +58,12 @@ pub(super) struct SuiteArgs {
     /// upgrade: the release to start from [default: the latest]
     #[arg(long, value_name = "VERSION", help_heading = "Suite options")]
     from: Option<upgrade::Release>,
-    /// failover: the repetitions of each fault [default: 10]
+    /// failover: the repetitions of each leader failure, and of the migration [default: 10]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..), help_heading = "Suite options")]
     rounds: Option<u32>,
+    /// failover: run only these events
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',', help_heading = "Suite options")]
+    event: Vec<clients::FailoverEvent>,
     /// vm: run only this part
     #[arg(long, help_heading = "Suite options")]
     part: Option<clients::VmPart>,
@@ -116,8 +119,8 @@ impl SuiteArgs {
         if self.from.is_some() && suite != Some(Suite::Upgrade) {
             return Err("--from needs the upgrade suite");
         }
-        if self.rounds.is_some() && suite != Some(Suite::Failover) {
-            return Err("--rounds needs the failover suite");
+        if (self.rounds.is_some() || !self.event.is_empty()) && suite != Some(Suite::Failover) {
+            return Err("--rounds and --event need the failover suite");
         }
         if self.part.is_some() && suite != Some(Suite::Vm) {
             return Err("--part needs the vm suite");
@@ -144,7 +147,7 @@ impl SuiteArgs {
             Suite::Memory => clients::run_memory(&self.binaries()?),
             Suite::Migration => clients::run_migration(&self.binaries()?),
             Suite::Failover => {
-                clients::run_failover(&self.binaries()?, self.rounds.unwrap_or(FAILOVER_ROUNDS))
+                clients::run_failover(&self.binaries()?, self.rounds.unwrap_or(FAILOVER_ROUNDS), &self.event)
             }
             Suite::Undo => clients::run_undo(&self.binaries()?),
             Suite::Vm => clients::run_vm(&self.binaries()?, self.part),
