@@ -73,6 +73,16 @@ The planner's [exhaustive test](evidence.md#the-rollback-planner) must detect th
 |---|---|---|
 | rollback-replaces-newer-log | A member installs stale exports over its newer log. | NoLostWrite |
 | rollback-overlooks-local-cluster | A member that has served alone is told to be replaced. | SafeAdvice |
+
+## Reads after a restart
+
+The bug `restarted-member-serves-old-state` lets a member answer serializable reads before it has caught up, as release 0.1.8 does. The
+whole-node simulation reports it as MonotonicReads. Chaos has no planted bugs, so its control is that release, whose binaries are in `OLD`:
+
+```sh
+cargo xtask chaos --tested --kinds kill-all --seconds 30               # passes
+KVD=OLD/kvd target/debug/examples/chaos --kinds kill-all --seconds 30  # fails: a node went back in time
+```
 ";
 
 /// The results for one bug.
