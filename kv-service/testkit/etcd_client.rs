@@ -57,6 +57,12 @@ impl Failure {
         let refusals = [INVALID_ARGUMENT, NOT_FOUND, RESOURCE_EXHAUSTED, FAILED_PRECONDITION, OUT_OF_RANGE];
         refusals.contains(&self.code())
     }
+
+    /// Whether the Go client would repeat even a write, because it believes that the call was never sent.
+    pub(crate) fn is_repeatable(&self) -> bool {
+        let Self::Grpc(GrpcError::Status { code: UNAVAILABLE, text }) = self else { return false };
+        text == "there is no connection available"
+    }
 }
 
 /// A node. Clones share one connection, which the next call replaces if it breaks.
@@ -67,6 +73,8 @@ pub(crate) struct Endpoint {
     connect_timeout: Duration,
     /// The `grpc-timeout` of each call.
     deadline: Option<Duration>,
+    /// Whether each call has the header by which a node recognises the Go client.
+    has_go_header: bool,
     state: Arc<Mutex<State>>,
 }
 
@@ -93,7 +101,8 @@ pub(crate) async fn choose(endpoints: &[Endpoint], rng: &mut Rng) -> Option<usiz
 
 impl Endpoint {
     pub(crate) fn new(connector: Arc<dyn Connector>, address: String) -> Self {
-        Self { connector, address, connect_timeout: CONNECT_TIMEOUT, deadline: None, state: Arc::default() }
+        let (deadline, has_go_header, state) = Default::default();
+        Self { connector, address, connect_timeout: CONNECT_TIMEOUT, deadline, has_go_header, state }
     }
 
     pub(crate) fn with_connect_timeout(self, connect_timeout: Duration) -> Self {
@@ -103,6 +112,11 @@ impl Endpoint {
     /// Makes the node end each call after this time.
     pub(crate) fn with_deadline(self, deadline: Duration) -> Self {
         Self { deadline: Some(deadline), ..self }
+    }
+
+    /// With the header, a node may refuse a write with a [repeatable](Failure::is_repeatable) error.
+    pub(crate) fn with_go_header(self, has_go_header: bool) -> Self {
+        Self { has_go_header, ..self }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -125,6 +139,8 @@ impl Endpoint {
     async fn open<Q, A>(&self, path: &str, needs_leader: bool) -> Result<Stream<Q, A>, Failure> {
         let grpc = self.connect().await?;
         let grpc = if needs_leader { grpc.with_header("hasleader", "true".to_owned()) } else { grpc };
+        let grpc =
+            if self.has_go_header { grpc.with_header("client-api-version", "3.6".to_owned()) } else { grpc };
         let grpc = match self.deadline {
             Some(deadline) => grpc.with_header("grpc-timeout", format!("{}m", deadline.as_millis())),
             None => grpc,
