@@ -2,8 +2,8 @@
 //!
 //! Each submodule implements one kind of client: `callers` read and write keys, `owners` renew leases, `contenders`
 //! compete for a lock, and `watchers` watch for changes. These use the native protocol. `grpc` has the same four kinds
-//! for the etcd API, and a writer for each node. `probers` poll the health endpoints. A `burst` of large writes runs
-//! only as part of a fault.
+//! for the etcd API, and a writer and two readers for each node. `probers` poll the health endpoints. A `burst` of large
+//! writes runs only as part of a fault.
 
 mod burst;
 mod callers;
@@ -223,13 +223,14 @@ impl Clients {
     pub(crate) async fn join(&mut self) -> Result<Record> {
         let mut record = Record::default();
         for client in self.active.drain(..) {
-            let Record { calls, leases, holds, probes, readings, writes, .. } = client.await?;
+            let Record { calls, leases, holds, probes, readings, writes, node_reads, .. } = client.await?;
             record.calls.extend(calls);
             record.leases.extend(leases);
             record.holds.extend(holds);
             record.probes.extend(probes);
             record.readings.extend(readings);
             record.writes.extend(writes);
+            record.node_reads.extend(node_reads);
         }
         Ok(record)
     }

@@ -9,6 +9,7 @@ mod leases;
 mod locks;
 mod probes;
 mod restores;
+mod revisions;
 #[cfg(test)]
 mod tests;
 mod watches;
@@ -30,6 +31,7 @@ pub(crate) fn judge(record: &Record) -> Vec<String> {
         leases::judge,
         watches::judge,
         calls::judge,
+        revisions::judge,
         restores::judge,
         probes::false_greens,
         probes::false_alarms,

@@ -37,6 +37,7 @@ pub(crate) struct Record {
     pub(crate) readings: Vec<Reading>,
     /// In chronological order for each node.
     pub(crate) writes: Vec<Write>,
+    pub(crate) node_reads: Vec<NodeRead>,
     pub(crate) calm_periods: Vec<CalmPeriod>,
     pub(crate) history: History,
     /// The oldest revision that the store contains at the end of the run.
@@ -91,6 +92,16 @@ pub(crate) enum WriteOutcome {
     /// The node has refused the write, for example because the store is full.
     Refused,
     Unknown,
+}
+
+/// A successful gRPC read of a client that uses only `node`.
+#[derive(Clone, Debug)]
+pub(crate) struct NodeRead {
+    pub(crate) node: usize,
+    pub(crate) is_serializable: bool,
+    pub(crate) time: Range<Duration>,
+    /// The revision in the response header.
+    pub(crate) revision: u64,
 }
 
 /// A time without a fault.
@@ -349,6 +360,14 @@ impl Display for Probe {
         let Self { node, page, time, status, text } = self;
         let status = status.map_or_else(|| "no answer".to_owned(), |status| status.to_string());
         write!(f, "[{time:.4?}] {} of n{} → {status}: {}", page.path(), node + 1, text.replace('\n', "; "))
+    }
+}
+
+impl Display for NodeRead {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { node, is_serializable, time, revision } = self;
+        let kind = if *is_serializable { "serializable" } else { "linearizable" };
+        write!(f, "[{time:.4?}] {kind} read from n{} → revision {revision}", node + 1)
     }
 }
 

@@ -1,5 +1,5 @@
 //! The clients that use etcd's gRPC API. They are of the same four kinds as the native clients, and use the
-//! same keys and the same lock. In addition, each node has one of the `writers`.
+//! same keys and the same lock. In addition, each node has one of the `writers` and two `readers`.
 //!
 //! They follow the rules of etcd's Go client. Each call goes to any node, so followers get most calls. A
 //! write with an unknown outcome is not repeated.
@@ -8,6 +8,7 @@ mod callers;
 mod contenders;
 mod messages;
 mod owners;
+mod readers;
 mod watchers;
 mod writers;
 
@@ -36,10 +37,11 @@ impl Clients {
     pub(super) fn start_grpc(&mut self, runtime: &Handle, seed: u64) {
         let mut seeds = Rng::new(seed);
         for index in 0..CALLERS + OWNERS + CONTENDERS {
+            let with_header = |endpoint: Endpoint| endpoint.with_go_header(index < CALLERS / 2);
             let client = Client {
                 number: self.active.len(),
                 timeout: if index < CALLERS && index % 3 == 2 { SHORT_TIMEOUT } else { REQUEST_TIMEOUT },
-                endpoints: endpoints(&self.shared),
+                endpoints: endpoints(&self.shared).into_iter().map(with_header).collect(),
                 rng: Rng::new(seeds.next_u64()),
                 shared: Arc::clone(&self.shared),
                 calls: Vec::new(),
@@ -64,6 +66,12 @@ impl Clients {
                 calls: Vec::new(),
             };
             self.active.push(runtime.spawn(writers::run(client, node)));
+        }
+        for is_serializable in [true, false] {
+            for (node, endpoint) in endpoints(&self.shared).into_iter().enumerate() {
+                let reader = readers::run(node, endpoint, is_serializable, Arc::clone(&self.shared));
+                self.active.push(runtime.spawn(reader));
+            }
         }
     }
 }
@@ -121,7 +129,7 @@ impl Client {
                 let result = messages::result(&transaction, response);
                 Outcome::Answered { revision: revision.cast_unsigned(), term, result }
             }
-            Err(failure) if failure.is_refusal() || transaction.is_read_only() => {
+            Err(failure) if failure.is_refusal() || failure.is_repeatable() || transaction.is_read_only() => {
                 Outcome::NotApplied(failure.to_string())
             }
             Err(failure) => Outcome::Unknown(failure.to_string()),

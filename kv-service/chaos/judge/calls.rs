@@ -27,7 +27,7 @@
 //! module `locks` checks that they never delete the key of a holder.
 //!
 //! Serializable reads may be stale. For them, rule 2 (real-time order) applies only among reads that the same
-//! node answered without a restart in between.
+//! node answered without a restart in between. The module `revisions` checks gRPC reads across restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -15,6 +15,7 @@ pub(crate) struct GrpcCounts {
     renewals: usize,
     locks: usize,
     campaigns: usize,
+    node_reads: usize,
 }
 
 impl GrpcCounts {
@@ -33,6 +34,7 @@ impl GrpcCounts {
             renewals: leases().map(|lease| lease.renewals).sum(),
             locks: record.holds.iter().filter(|hold| !hold.is_campaign).count(),
             campaigns: record.holds.iter().filter(|hold| hold.is_campaign).count(),
+            node_reads: record.node_reads.iter().filter(|read| read.is_serializable).count(),
         }
     }
 
@@ -43,6 +45,7 @@ impl GrpcCounts {
             (self.updates, "received a change on a watch"),
             (self.renewals, "renewed a lease"),
             (self.locks + self.campaigns, "taken the lock"),
+            (self.node_reads, "polled the revision of a node"),
         ];
         let missing = counts.iter().filter(|(count, _)| *count == 0);
         missing.map(|(_, what)| format!("no gRPC client has {what}")).collect()
@@ -51,7 +54,7 @@ impl GrpcCounts {
 
 impl Display for GrpcCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { calls, answered, writes, updates, reports, leases, renewals, locks, campaigns } = self;
+        let Self { calls, answered, writes, updates, reports, leases, renewals, locks, campaigns, .. } = self;
         write!(
             f,
             "Of these, over gRPC: {calls} calls, {answered} of them successful, {writes} writes; \

@@ -7,6 +7,7 @@ mod leases;
 mod locks;
 mod probes;
 mod restores;
+mod revisions;
 mod watches;
 
 use std::time::Duration;

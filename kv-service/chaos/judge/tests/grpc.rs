@@ -88,8 +88,8 @@ fn a_holder_can_lose_the_lock_with_its_lease() {
 fn the_successes_of_native_clients_do_not_count_for_grpc() {
     let mut run = correct();
     run.record.holds.clear();
-    assert_eq!(GrpcCounts::from_record(&run.record).violations().len(), 5);
+    assert_eq!(GrpcCounts::from_record(&run.record).violations().len(), 6);
     run.record.calls[0].protocol = Protocol::Grpc;
     let violations = GrpcCounts::from_record(&run.record).violations();
-    assert!(violations.len() == 4 && !violations.concat().contains("changed a key"), "{violations:?}");
+    assert!(violations.len() == 5 && !violations.concat().contains("changed a key"), "{violations:?}");
 }
