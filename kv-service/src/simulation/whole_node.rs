@@ -172,6 +172,8 @@ fn whole_nodes_keep_the_guarantees_of_etcd_under_faults() {
             "writes",
             "writes across a leader change",
             "reads",
+            "monotonic reads",
+            "repeatable puts",
             "native writes",
             "native changes",
             "events",

@@ -6,6 +6,7 @@ mod failover;
 mod impatient;
 mod keys;
 mod leases;
+mod monotonic;
 mod native;
 mod operator;
 mod watches;
@@ -37,6 +38,8 @@ pub(super) enum Role {
     PatientReader,
     /// Reads, and accepts only prompt errors.
     PromptReader,
+    /// Keeps reading from each node, and accepts no revision below one that the node has already returned.
+    Monotonic,
     /// Writes to a cluster that is out of space, and expects prompt errors.
     Refused,
     /// Writes large values, and deletes them in one revision.
@@ -85,9 +88,11 @@ pub(super) async fn run(
     host: usize,
     connector: Arc<dyn Connector>,
     ledger: Rc<RefCell<Ledger>>,
-    dice: Dice,
+    mut dice: Dice,
 ) {
-    let endpoint = |node| Endpoint::new(Arc::clone(&connector), client_address(node));
+    let has_go_header = matches!(role, Role::Keys | Role::Monotonic) && dice.chance(500);
+    let endpoint =
+        |node| Endpoint::new(Arc::clone(&connector), client_address(node)).with_go_header(has_go_header);
     let endpoints = (0..NODES).map(endpoint).collect();
     let mut client = Client { host, connector, endpoints, ledger, dice, value_count: 0 };
     match role {
@@ -98,6 +103,7 @@ pub(super) async fn run(
         Role::EnableAuth => return client.enable_authentication().await,
         Role::AuditBackup => return client.audit_backup().await,
         Role::Refused => return client.write_without_space().await,
+        Role::Monotonic => return client.read_monotonically().await,
         Role::Audit => return client.audit().await,
         _ => {}
     }

@@ -10,6 +10,7 @@
 //!   recovered with the `others_are_lost` override.
 //! * `OneProcess`: a clone of a member never replaces the original.
 //! * `OneCluster`: a node that has seen evidence of a recovery or a wipe never causes split brain.
+//! * `MonotonicReads`: the revision of a machine's reads falls only if its cluster id changes.
 //! * `Progress`: after the faults, each running member completes a put, and the others read it.
 //! * `Readiness`: a node that keeps reporting ready can complete a put. It stays ready while commits are merely slow, and
 //!   becomes unready when they stall.
@@ -25,6 +26,7 @@ use std::time::Duration;
 
 use raft_core::types::ClusterId;
 
+use super::clients::Role;
 use super::ledger::{Violation, require};
 use super::network::NODES;
 use super::world::World;
@@ -100,6 +102,7 @@ pub(super) fn run(world: &mut World, deployment: Deployment) -> SimResult {
     if deployment.behaviour != OperatorBehaviour::Careless {
         return routine::run(operator);
     }
+    operator.world.start_client(NODES + 1, Role::Monotonic);
     operator.members = (0..3).collect();
     (0..3).for_each(|machine| operator.start_with_join_list(machine, &[0, 1, 2]));
     operator.await_new_cluster()?;

@@ -11,7 +11,7 @@ use super::Client;
 use crate::simulation::testkit::etcd_client::requests::{
     self, delete, only_operation, prefix_range_end, transaction,
 };
-use crate::simulation::testkit::etcd_client::{Code, OUT_OF_RANGE};
+use crate::simulation::testkit::etcd_client::{Code, Failure, OUT_OF_RANGE};
 use crate::simulation::whole_node::ledger::require;
 
 /// The size of a bulk value. A revision with a few of these does not fit in one response.
@@ -84,8 +84,16 @@ impl Client {
     pub(super) async fn transact(&mut self, node: usize, request: &TxnRequest) -> Result<(), Code> {
         let may_be_stale = matches!(only_operation(request), Some(RequestRange(range)) if range.serializable);
         let start_revision = if may_be_stale { 0 } else { self.revision() };
-        let result = self.attempt_on(node).transact(request).await.map_err(|failure| failure.code());
+        let result = self.attempt_on(node).transact(request).await;
         let mut ledger = self.ledger.borrow_mut();
+        for operation in request.success.iter().filter(|_| result.as_ref().is_err_and(Failure::is_repeatable))
+        {
+            if let Some(RequestPut(put)) = &operation.request {
+                ledger.record_refusal(put.value.clone());
+                ledger.count("repeatable puts");
+            }
+        }
+        let result = result.map_err(|failure| failure.code());
         for operation in request.success.iter().filter(|_| result == Err(OUT_OF_RANGE)) {
             match &operation.request {
                 Some(RequestPut(put)) => ledger.record_refusal(put.value.clone()),
