@@ -77,12 +77,13 @@ The planner's [exhaustive test](evidence.md#the-rollback-planner) must detect th
 ## Reads after a restart
 
 The bug `restarted-member-serves-old-state` lets a member answer serializable reads before it has caught up, as release 0.1.8 does. The
-whole-node simulation reports it as MonotonicReads. Chaos fails with `a node went back in time`, both with that release and with the bug:
+whole-node simulation reports it as MonotonicReads. Chaos fails with `a node went back in time`, both with that release and with the bug.
+The first command below also builds a `kvd` that contains the bugs. The first chaos run passes, and the second fails:
 
 ```sh
-cargo xtask bugs --service --only restarted-member-serves-old-state  # also builds a kvd that contains the bugs
-cargo xtask chaos --tested --kinds kill-all --seconds 30             # passes
-cp target/debug/kvctl target/seeded-service &&
+cargo xtask bugs --service --only restarted-member-serves-old-state &&
+  cargo xtask chaos --tested --kinds kill-all --seconds 30 &&
+  cp target/debug/kvctl target/seeded-service &&
   SEEDED_BUG=restarted-member-serves-old-state KVD=target/seeded-service/kvd target/debug/examples/chaos --kinds kill-all --seconds 30
 ```
 ";
