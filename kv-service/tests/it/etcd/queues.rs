@@ -2,18 +2,23 @@
 
 use std::time::Duration;
 
+use kv_client::TcpConnector;
 use kv_client::etcd::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderRequest, LeaderResponse, ProclaimRequest, ProclaimResponse,
     ResignRequest, ResignResponse,
 };
 use kv_client::etcd::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use rustix::process::Signal;
+use serde_json::json;
 use tokio::time::timeout;
 
+use super::access::{enable_auth, token};
 use super::leases::lease;
 use super::store::{put, range, range_request};
 use super::watches::{add, create, open};
-use super::{Grpc, eventually, grpc_error, start};
+use super::{Grpc, eventually, grpc_error, start, start_single_node};
+use crate::cluster::WAIT_TIMEOUT;
+use crate::http;
 
 pub(super) async fn lock(grpc: Grpc, lease: i64) -> LockResponse {
     grpc.call("v3lockpb.Lock/Lock", LockRequest { name: "lock".into(), lease })
@@ -265,4 +270,33 @@ async fn calls_that_share_a_lease_need_only_a_few_entries_each() {
     }
     let entries = leader.wait_for_status().await.log.last_index - before;
     assert!(entries < 5 * CALLS, "{entries} entries");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_waiting_call_removes_its_key_after_its_user_has_lost_access() {
+    for (path, body) in [
+        ("auth/user/changepw", json!({ "name": "ann", "password": "other" })),
+        ("auth/user/delete", json!({ "name": "ann" })),
+    ] {
+        let (cluster, grpc) = start_single_node(&["--bcrypt-cost=4"]).await;
+        let (root, ann) = enable_auth(&grpc).await;
+        let request = |lease| LockRequest { name: "app/lock".into(), lease };
+        root.call::<_, LockResponse>("v3lockpb.Lock/Lock", request(lease(&root).await)).await.unwrap();
+        let wait_for_keys = async |count| {
+            let keys = async || range(&root, range_request("app/lock/", "app/lock0")).await.unwrap().count;
+            eventually("the queue", async || (keys().await == count).then_some(())).await;
+        };
+        let waiting = ann.call::<_, LockResponse>("v3lockpb.Lock/Lock", request(lease(&root).await));
+        let change = async {
+            wait_for_keys(2).await;
+            let header = format!("authorization: {}\r\n", token(&grpc, "root", "root's").await.unwrap());
+            let bytes =
+                http::request("POST", &format!("/v3/{path}"), header.as_bytes(), body.to_string().as_bytes());
+            let response =
+                http::exchange(&TcpConnector, &cluster.nodes[0].client, &bytes, WAIT_TIMEOUT).await;
+            assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        };
+        assert_eq!(tokio::join!(waiting, change).0, Err(grpc_error(16, "etcdserver: invalid auth token")));
+        wait_for_keys(1).await;
+    }
 }

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kv_client::command::{
     Command, Comparison, Operation, OperationResult, Order, Outcome, Put, Query, RangeQuery, RevisionBounds,
-    SortBy, Target, Transaction,
+    SortBy, Target, Transaction, UserId,
 };
 use kv_client::etcd::etcdserverpb::ResponseHeader;
 use kv_client::etcd::v3electionpb::LeaderKey;
@@ -180,9 +180,13 @@ impl Candidate {
                 }
                 Written::Conflict(found) => {
                     condition = match condition {
+                        // An earlier call with this lease has left the key. Take it over as it is now.
                         Condition::ModifiedAt(0) => Condition::ModifiedAt(found),
+                        // That call has deleted its key meanwhile. Start again.
                         Condition::ModifiedAt(_) if found == 0 => Condition::ModifiedAt(0),
+                        // Another call is still writing the key, so a condition could fail forever.
                         Condition::ModifiedAt(_) | Condition::None => Condition::None,
+                        // The key is gone, and with it the position in the queue.
                         Condition::CreatedAt(_) => return Err(session_expired()),
                     }
                 }
@@ -227,9 +231,11 @@ impl Candidate {
     async fn delete(self, write_revision: u64) {
         let is_owned = Comparison::equal(&self.key, Target::ModRevision(write_revision));
         let delete = Transaction::of(Operation::delete(&self.key)).when(is_owned);
-        let service = &self.api.service;
+        // The user may have lost its login or its permission since. The comparison limits the deletion to its own write.
+        let api = self.api.for_user(UserId::CLUSTER);
+        let service = &api.service;
         // Retry until a leader responds, because the lease could keep the key alive long after this call.
-        while let Err(status) = Call::with_default_timeout(&self.api).run(delete.clone()).await {
+        while let Err(status) = Call::with_default_timeout(&api).run(delete.clone()).await {
             let has_stopped = service.observe().has_changed().is_err();
             if has_stopped || service.health().current().is_removed || !errors::is_temporary(&status) {
                 tracing::debug!(error = %status.text, "cannot delete a lock or election key; it stays until its lease expires");
