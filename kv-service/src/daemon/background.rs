@@ -89,6 +89,7 @@ async fn run_tasks(
         boxed(leases.run(node.clone(), clock)),
         boxed(follow_cluster_version(fs.clone(), dir.clone(), node.observe())),
         boxed(disk_space::run(fs, dir.clone(), node.clone(), log_reserve)),
+        boxed(service.track_lifecycle()),
         boxed(service.monitor_elections()),
         boxed(service.publish_profile()),
         boxed(service.measure_round_trips()),

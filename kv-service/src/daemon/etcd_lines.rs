@@ -4,12 +4,10 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::node::Consistency;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::config::port_zero::{Socket, resolve_url};
-use crate::limits::FAILED_STEP_BACKOFF;
 use crate::node::bootstrap::GREETING_TIMEOUT;
 use crate::service::Service;
 
@@ -35,13 +33,8 @@ pub(super) fn log_listening(sockets: &[Socket]) {
 /// is not, the script deletes the node's data. The lines that the script matches must therefore be logged only when the
 /// answer is certain. `service::members` and `service::removal` each log one such line too.
 pub(super) async fn log_when_ready(service: &Arc<Service>, sockets: &[Socket]) {
-    let caught_up = async {
-        while service.parts().node.read(Consistency::Linearizable, |_| ()).await.is_err() {
-            sleep(FAILED_STEP_BACKOFF).await;
-        }
-    };
     tokio::select! {
-        () = caught_up => {}
+        _ = service.health().wait_for(|condition| condition.has_caught_up) => {}
         never = report_mismatch(service) => match never {},
     }
     log_ready(sockets);

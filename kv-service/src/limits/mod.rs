@@ -22,6 +22,7 @@
 
 pub(crate) mod eviction;
 pub(crate) mod guards;
+pub(crate) mod shedding;
 pub(crate) mod shutdown;
 #[cfg(test)]
 mod tests;
@@ -511,7 +512,7 @@ const _: () = assert!(
 pub(crate) const PASSWORD_HASH_ITERATIONS: u32 = 600_000;
 
 /// The maximum number of logins queued for password hashing.
-pub(crate) const MAX_WAITING_LOGINS: usize = 64;
+pub(crate) const MAX_WAITING_LOGINS: usize = 1024;
 
 /// How many recently served logins the login queue tracks when deciding who goes next.
 pub(crate) const MAX_RECENT_LOGINS: usize = 256;

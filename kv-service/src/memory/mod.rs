@@ -41,7 +41,7 @@ use std::thread::Thread;
 
 use raft_core::metrics::Counter;
 use raft_core::types::NodeId;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 
 pub(crate) use allocator::trim_idle_workers;
 use gate::Gate;
@@ -142,7 +142,7 @@ pub(crate) struct Memory {
     is_full: AtomicBool,
     /// Whether this node is the leader, and transferring leadership would not relieve a shortage.
     may_refuse_writes: AtomicBool,
-    is_too_small: AtomicBool,
+    is_too_small: watch::Sender<bool>,
     defragmenting: Mutex<()>,
     pub(crate) delayed_writes: Counter,
     pub(crate) moved_bytes: Counter,
@@ -175,7 +175,7 @@ impl Memory {
             is_under_pressure: false.into(),
             is_full: false.into(),
             may_refuse_writes: false.into(),
-            is_too_small: false.into(),
+            is_too_small: watch::Sender::new(false),
             defragmenting: Mutex::default(),
             delayed_writes: Counter::default(),
             moved_bytes: Counter::default(),
@@ -268,7 +268,11 @@ impl Memory {
 
     /// Whether the node has stopped applying entries because the data does not fit in memory.
     pub(crate) fn is_too_small(&self) -> bool {
-        self.is_too_small.load(Relaxed)
+        *self.is_too_small.borrow()
+    }
+
+    pub(crate) async fn wait_until_too_small_is(&self, wanted: bool) {
+        _ = self.is_too_small.subscribe().wait_for(|is_too_small| *is_too_small == wanted).await;
     }
 
     /// Estimates the memory limit needed to finish a load that stalled after `loaded` bytes of snapshot and log, with

@@ -231,7 +231,8 @@ impl Reclaimer {
         if !memory.activity.memory.is_waiting() || memory.activity.copies.pinned_bytes() > MIB {
             self.unblocked_at = now;
         }
-        memory.is_too_small.store(now >= self.unblocked_at + TOO_SMALL_AFTER, Relaxed);
+        let is_too_small = now >= self.unblocked_at + TOO_SMALL_AFTER;
+        memory.is_too_small.send_if_modified(|was| std::mem::replace(was, is_too_small) != is_too_small);
         memory.is_under_pressure.store(reading.is_under_pressure(), Relaxed);
         // While a snapshot loads, the published store size does not match the memory in use.
         if memory.activity.is_restoring.load(Relaxed) {

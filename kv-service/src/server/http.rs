@@ -2,15 +2,18 @@
 
 mod calls;
 mod connection;
+mod header_timer;
 mod health;
 mod http2;
 mod keys;
 mod pages;
 mod rebinding;
 mod routes;
+mod shedding;
 mod top;
 mod ui;
 mod websocket;
 
 pub(super) use connection::{Sniffed, Version, serve, serve_with};
-pub(crate) use http2::{Resources, first_method};
+pub(crate) use http2::{Resources, await_request};
+pub(super) use shedding::refuse_while_starting;

@@ -68,6 +68,8 @@ pub(crate) struct Server {
     clients: Clients,
     /// When the server last warned about refusing connections for lack of memory.
     warned_at: Option<Instant>,
+    /// Whether connections or memory are running out, so that idle HTTP/1 clients must make way for new ones.
+    is_crowded: Arc<AtomicBool>,
 }
 
 /// The port for metrics and probes.
@@ -144,7 +146,8 @@ impl Server {
         let policy = Arc::new(policy);
         let mut clients = Clients::default();
         clients.overflow.limit = max_overflow;
-        Self { context, listener, max_clients, policy, monitoring, clients, warned_at: None }
+        let is_crowded = Arc::default();
+        Self { context, listener, max_clients, policy, monitoring, clients, warned_at: None, is_crowded }
     }
 
     /// Accepts clients until the node begins to stop, and then returns their connections.
@@ -157,6 +160,7 @@ impl Server {
         let workers = self.context.service.workers().clone();
         loop {
             self.clients.overflow.wait_within_limit().await;
+            self.is_crowded.store(self.is_near_limit(), Relaxed);
             let shared = placement::shared_thread(&workers, self.clients.connections.len());
             tokio::select! {
                 _ = stopping.changed() => return self.clients,
@@ -171,6 +175,11 @@ impl Server {
                 Some(_) = self.clients.connections.join_next() => {}
             }
         }
+    }
+
+    fn is_near_limit(&self) -> bool {
+        self.clients.connections.len() > self.max_clients as usize / 2
+            || !self.context.service.parts().memory.admits_connections()
     }
 
     fn capacity(&mut self) -> Capacity {
@@ -225,13 +234,14 @@ impl Server {
     ) -> Pin<Box<impl Future<Output = ()> + use<>>> {
         let Accepted { stream, remote, access } = accepted;
         let (context, policy) = (self.context.clone(), Arc::clone(&self.policy));
+        let is_crowded = Arc::clone(&self.is_crowded);
         if capacity != Capacity::Available {
             client.memory.mark_restricted();
         }
         Box::pin(async move {
             let result = tokio::select! {
                 biased;
-                result = serve(stream, access, capacity, Arc::clone(&client), context, policy) => result,
+                result = serve(stream, access, capacity, Arc::clone(&client), context, policy, is_crowded) => result,
                 () = operator_timeout(&client.was_refused), if capacity == Capacity::NoMemory => Ok(()),
                 () = client.memory.evicted() => Err(ConnectionError::Evicted),
             };
@@ -270,6 +280,7 @@ async fn serve(
     client: Arc<Client>,
     context: ServerContext,
     policy: Arc<Policy>,
+    is_crowded: Arc<AtomicBool>,
 ) -> Result<(), ConnectionError> {
     let stream = Box::new(metered::Metered { stream, client: Arc::clone(&client) });
     match negotiate(stream, &access, &context.service, &policy, capacity, client.source).await? {
@@ -285,12 +296,8 @@ async fn serve(
                 Capacity::Available => Scope::All,
                 Capacity::Monitoring => Scope::Monitoring,
             };
-            let served = http::serve(
-                stream,
-                first,
-                version,
-                Api::new(service, client, scope, policy, access, stopping),
-            );
+            let api = Api::new(service, client, scope, policy, access, stopping);
+            let served = http::serve(stream, first, version, api, is_crowded);
             match scope {
                 Scope::All | Scope::Monitoring | Scope::NoMemory => served.await,
                 _ => timeout(RESTRICTED_CONNECTION_TIMEOUT, served).await.unwrap_or(Ok(())),

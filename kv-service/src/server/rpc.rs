@@ -20,6 +20,7 @@ pub(super) mod login;
 pub(super) mod policy;
 pub(super) mod requests;
 pub(super) mod responses;
+pub(super) mod retries;
 pub(super) mod status;
 pub(super) mod tokens;
 
@@ -27,6 +28,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::{Semaphore, watch};
+use tokio::time::Instant;
 
 use kv_client::command::UserId;
 use raft_net::connector::Access;
@@ -93,6 +95,9 @@ pub(crate) struct Api {
     /// Keeps the token of the call from expiring.
     _token: Option<InUse>,
     pub(super) client: Arc<Client>,
+    pub(super) connected_at: Instant,
+    /// Whether the client waited for the node's first frame while the node was not serving, and is not written in Go.
+    pub(super) is_delayed_channel: bool,
     /// The memory category for a partially received request.
     partial_request_use: Use,
     /// Limits concurrent retries of reads that were refused for lack of response memory.
@@ -121,14 +126,19 @@ impl Api {
             is_health_check: Arc::default(),
             _token: None,
             client,
+            connected_at: Instant::now(),
+            is_delayed_channel: false,
             partial_request_use: Use::Arriving,
             retries: Arc::new(Semaphore::new(MAX_READ_RETRIES_PER_CONNECTION)),
             stopping,
         }
     }
 
-    pub(super) fn detect_health_check(&self, key: &[u8]) {
-        self.is_health_check.store(key == b"health", Ordering::Relaxed);
+    /// Returns whether a read of `key` is a health check, and records that.
+    pub(super) fn detect_health_check(&self, key: &[u8]) -> bool {
+        let is_health_check = key == b"health";
+        self.is_health_check.store(is_health_check, Ordering::Relaxed);
+        is_health_check
     }
 
     /// Returns and clears the flag that marks a health check. etcd's tools read the key `health`, then list the alarms on

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::BytesMut;
 use futures_util::FutureExt;
-use hyper::{Method, Request, Response, StatusCode};
+use hyper::{Request, Response, StatusCode};
 use kv_client::FRAME_LIMITS;
 use kv_client::protocol::{HelloRefusal, PREAMBLE, ServerHello, encode_head};
 use raft_net::connector::{Accepted, BoxStream, Listener};
@@ -25,11 +25,13 @@ use tokio::time::{sleep, timeout};
 use super::close::close_gracefully;
 use super::error::ConnectionError;
 use super::handshake::{Protocol, detect_protocol};
+use super::http::await_request;
 use super::rpc::body::Incoming;
 use super::rpc::framing::Encoding;
 use super::rpc::responses::{Outgoing, text};
 use super::rpc::status::{Code, Status};
 use super::{NewestConnections, back_off, http};
+use crate::limits::shedding::RETRY_PACING_TIME;
 use crate::limits::{
     FIRST_REQUEST_TIMEOUT, MAX_CONNECTIONS_WHILE_STARTING, MIN_CONNECTIONS_WHILE_STARTING, QUIET_START_TIME,
     RESTRICTED_CONNECTION_TIMEOUT,
@@ -128,10 +130,14 @@ async fn serve(
         protocol = wait_until_answerable(&mut accepted.stream, &mut first_bytes, &shared.settings) => Some(protocol?),
     };
     let Some(protocol) = protocol else {
-        accepted.stream = Box::new(http::Sniffed { first_bytes, stream: accepted.stream });
+        accepted.stream = Box::new(http::Sniffed::new(first_bytes, accepted.stream));
         drop(shared.waiting.send(accepted));
         return Ok(());
     };
+    if protocol == Protocol::Http(http::Version::Http2) {
+        // Keep a gRPC channel out of its client's balancer for most of the time, as a node does that is not serving.
+        _ = timeout(RETRY_PACING_TIME, await_request(&mut accepted.stream, &mut first_bytes)).await;
+    }
     let answered = answer(accepted, protocol, first_bytes, &shared, has_started);
     timeout(RESTRICTED_CONNECTION_TIMEOUT, answered).await.unwrap_or(Ok(()))
 }
@@ -176,7 +182,7 @@ async fn answer(
     protocol: Protocol,
     first_bytes: BytesMut,
     shared: &Shared,
-    has_started: watch::Receiver<bool>,
+    mut has_started: watch::Receiver<bool>,
 ) -> Result<(), ConnectionError> {
     let Settings { name, wait_reason, .. } = &shared.settings;
     let reason = move || match wait_reason.borrow().as_ref().filter(|_| access.is_granted()) {
@@ -186,7 +192,9 @@ async fn answer(
     if let Protocol::Http(version) = protocol {
         let handler = move |request| ready(respond(&request, reason()));
         let resources = http::Resources::with_defaults(shared.budget.open_account());
-        return http::serve_with(stream, first_bytes, version, resources, has_started, handler).await;
+        let stream = http::Sniffed::new(first_bytes, stream);
+        let closing = has_started.changed().map(drop);
+        return http::serve_with(stream, version, resources, Arc::default(), closing, handler).await;
     }
     let refusal = HelloRefusal::NotReady { name: name.clone(), reason: reason() };
     let mut out = WriteBuffer::new(FRAME_LIMITS);
@@ -204,21 +212,6 @@ async fn read_more(stream: &mut BoxStream, bytes: &mut BytesMut) -> io::Result<(
     }
 }
 
-/// Reads an HTTP/2 connection up to its first request, and returns the method. A health probe sends its request
-/// immediately, whereas a gRPC channel first waits for the server's `SETTINGS`.
-async fn await_request(stream: &mut BoxStream, bytes: &mut BytesMut) -> io::Result<Method> {
-    const MAX_BYTES: usize = 32 << 10;
-    loop {
-        if let Some(method) = http::first_method(bytes) {
-            return Ok(method);
-        }
-        if bytes.len() > MAX_BYTES {
-            return Err(io::ErrorKind::InvalidData.into());
-        }
-        read_more(stream, bytes).await?;
-    }
-}
-
 fn respond(request: &Request<Incoming>, reason: String) -> Response<Outgoing> {
     let is_serializable =
         request.uri().query().is_some_and(|query| query.split('&').any(|it| it == "serializable=true"));
@@ -231,10 +224,7 @@ fn respond(request: &Request<Incoming>, reason: String) -> Response<Outgoing> {
         "/health" if is_serializable => return health(true, ""),
         "/health" => health(false, &reason),
         _ if request.method().is_safe() => Response::new(Outgoing::Text(format!("{reason}\n").into())),
-        _ => {
-            return Encoding::from_headers(request.headers())
-                .error_response(&Status::new(Code::Unavailable, reason));
-        }
+        _ => return http::refuse_while_starting(request, Status::new(Code::Unavailable, reason)),
     };
     *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
     response

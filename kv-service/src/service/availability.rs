@@ -20,6 +20,8 @@ use crate::tasks::notifier::Notifier;
 /// The node's current health problems.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Condition {
+    /// The node has applied all entries that were committed before it started.
+    pub(crate) has_caught_up: bool,
     /// The node has had no leader for two election timeouts.
     pub(crate) is_leader_missing: bool,
     /// The node has no leader, and for two election timeouts has found no quorum that is electing one.
@@ -28,8 +30,12 @@ pub(crate) struct Condition {
     pub(crate) has_lost_leader: bool,
     /// The node is serving watches but has not caught up with the leader for a long time, possibly due to a hung disk.
     pub(crate) is_stuck: bool,
-    /// The node is no longer a member of its cluster.
+    /// The node has proof that it is no longer a member of its cluster.
     pub(crate) is_removed: bool,
+    /// The node's newest configuration does not list it. That is also true while it joins.
+    pub(super) is_unlisted: bool,
+    /// The node has stopped applying entries, because the data does not fit in its memory.
+    pub(super) lacks_memory: bool,
     /// The node's data differs from the majority's.
     pub(crate) has_diverged: bool,
     /// The last applied entry, if the entries after it have been pending for too long.
@@ -142,19 +148,6 @@ impl Health {
 }
 
 impl Service {
-    /// Whether this node has known a leader since it started.
-    pub(crate) fn has_had_leader(&self) -> bool {
-        self.parts.node.metrics().leader_changes.get() > 0
-    }
-
-    /// Gives a node that has applied nothing since its start the time of an election to get a state for local reads.
-    pub(crate) async fn wait_for_first_state(&self, deadline: Instant) {
-        if self.parts.node.applied_index() == LogIndex::ZERO {
-            let deadline = deadline.min(Instant::now() + 2 * self.parts.election_timeout);
-            _ = Box::pin(timeout_at(deadline, self.catch_up())).await;
-        }
-    }
-
     pub(super) fn stall_timeout(&self) -> Duration {
         stall_timeout(self.parts.election_timeout)
     }

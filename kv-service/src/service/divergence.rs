@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use kv_client::protocol::{NodeStatus, Reason, Refusal};
+use kv_client::protocol::NodeStatus;
 use raft_core::RoleName;
 use raft_core::configuration::Configuration;
 use raft_core::types::{ClusterId, NodeId};
@@ -62,15 +62,6 @@ impl Divergence {
 }
 
 impl Service {
-    /// Fails if this node must not serve keys. The refusal makes a client use another node.
-    pub(crate) fn refuse_if_diverged(&self) -> Result<(), Refusal> {
-        if self.health().current().has_diverged {
-            Err(Refusal::NotApplied(Reason::NothingApplied))
-        } else {
-            Ok(())
-        }
-    }
-
     pub(super) fn has_difference(&self) -> bool {
         let findings = self.divergence.findings();
         findings.has_difference || findings.diverged_at.is_some() || !findings.diverged_peers.is_empty()

@@ -8,7 +8,6 @@ mod queue;
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use kv_client::command::{
@@ -18,7 +17,7 @@ use kv_client::protocol::{Answer, Body, Credentials, Reason, Refusal, encode_hea
 use raft_core::error::ReadError;
 use ring::hmac;
 use tokio::task::yield_now;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::reply::Reply;
 use super::{Caller, Service, Work};
@@ -47,9 +46,6 @@ pub(super) struct Logins {
     /// One lock per login being verified. Identical logins wait on it instead of occupying queue slots.
     running: Mutex<HashMap<Login, Weak<tokio::sync::Mutex<()>>>>,
     failures: Mutex<Failures>,
-    /// Whether this node has applied all entries that were committed before its start. Until then, it
-    /// may not know that the cluster has users.
-    is_up_to_date: AtomicBool,
 }
 
 /// Rate-limits the warnings about failed logins.
@@ -86,8 +82,7 @@ impl Service {
 
     /// Whether this node has applied enough entries since its start to know if authentication is enabled.
     pub(crate) fn knows_auth_state(&self) -> bool {
-        self.logins.is_up_to_date.load(Ordering::Relaxed)
-            || (self.access().is_enabled() && !self.state_is_lost())
+        self.health().current().has_caught_up || (self.access().is_enabled() && !self.state_is_lost())
     }
 
     /// Like [`access`](Self::access), but a newly started node first applies the entries that were committed
@@ -143,16 +138,19 @@ impl Service {
         }
     }
 
-    /// Waits until a restored cluster has its token-signing secret.
-    async fn wait_for_secret(&self) -> Result<(), Refusal> {
-        let began = Instant::now();
-        while self.access().awaits_secret() {
-            if began.elapsed() >= self.parts.forwarder.extend_for_latency(ACCESS_CATCH_UP_TIMEOUT) {
-                return Err(Refusal::NotApplied(Reason::DeadlinePassed));
-            }
-            sleep(ACCESS_CHECK_INTERVAL).await;
+    /// Waits until this node knows its users, and can issue tokens to them.
+    pub(crate) async fn wait_until_logins_work(&self, deadline: Instant) -> Result<(), Refusal> {
+        if !self.knows_auth_state() {
+            let caught_up = self.health().wait_for(|condition| condition.has_caught_up);
+            timeout_at(deadline, caught_up).await.map_err(|_elapsed| Refusal::NoLeader)?;
         }
-        Ok(())
+        self.wait_for_secret(deadline).await
+    }
+
+    /// Waits until a restored or migrated cluster has its token-signing secret.
+    async fn wait_for_secret(&self, deadline: Instant) -> Result<(), Refusal> {
+        let has_secret = self.parts.shared.access.wait_until(|access| !access.awaits_secret());
+        timeout_at(deadline, has_secret).await.map_err(|_elapsed| Refusal::NotApplied(Reason::DeadlinePassed))
     }
 
     /// Converts etcd's `hashedPassword` field to the internal form of a new password.
@@ -181,7 +179,7 @@ impl Service {
             }
             sleep(FAILED_STEP_BACKOFF).await;
         }
-        self.logins.is_up_to_date.store(true, Ordering::Relaxed);
+        self.health().update(|condition| condition.has_caught_up = true);
         Ok(())
     }
 
@@ -198,7 +196,8 @@ impl Service {
         // If catching up fails, fall back to the local, possibly stale user list, so that an operator can log in even
         // while the cluster has no leader.
         drop(self.confirmed_access().await);
-        self.wait_for_secret().await?;
+        let limit = self.parts.forwarder.extend_for_latency(ACCESS_CATCH_UP_TIMEOUT);
+        self.wait_for_secret(Instant::now() + limit).await?;
         let access = self.access();
         if let Some(user) = self.identify(&access, credentials, source).await? {
             return Ok(user);
@@ -516,7 +515,9 @@ mod tests {
     #[tokio::test]
     async fn only_changes_with_a_password_are_queued() {
         let logins = Logins::default();
-        let _waiting: Vec<_> = (0..100).map(|_| logins.queue.join(Client::ADMINISTRATOR)).collect();
+        let _waiting: Vec<_> = (0..=crate::limits::MAX_WAITING_LOGINS)
+            .map(|_| logins.queue.join(Client::ADMINISTRATOR))
+            .collect();
         let change = AccessChange::SetPassword { name: "ann".to_owned(), password: Secret(String::new()) };
         assert!(logins.hash_password(change, None).await.is_none());
         assert!(logins.hash_password(AccessChange::Enable, None).await.is_some());

@@ -24,6 +24,7 @@ mod forward;
 mod guards;
 mod lease_ids;
 mod leases;
+mod lifecycle;
 mod login;
 pub(crate) mod members;
 mod memory;
@@ -77,6 +78,7 @@ use forward::OldLeader;
 pub(crate) use forward::WriteCheckError;
 use lease_ids::LeaseIds;
 pub(crate) use leases::AFTER_ALL_KEYS;
+pub(crate) use lifecycle::Lifecycle;
 use login::Logins;
 use login::cluster_credentials;
 use members::MemberRequest;
@@ -396,11 +398,11 @@ impl Service {
         );
         // The node's own reads are exempt, because it uses them only to catch up with the leader or to get the
         // revision.
-        if uses_keys && request.context.caller.user != UserId::CLUSTER {
-            self.refuse_if_diverged()?;
-            if self.parts.memory.is_too_small() {
-                return Err(Refusal::NotApplied(Reason::NothingApplied));
-            }
+        if uses_keys
+            && request.context.caller.user != UserId::CLUSTER
+            && matches!(self.lifecycle(), Lifecycle::Diverged | Lifecycle::OutOfMemory)
+        {
+            return Err(Refusal::NotApplied(Reason::NothingApplied));
         }
         self.admit(request.context.caller.user, &request.body).map_err(Refusal::Access)?;
         let grows = matches!(request.effect, Effect::Grows | Effect::Copies);

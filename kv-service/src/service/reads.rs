@@ -11,7 +11,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_client::command::{AccessError, Command, Outcome, Query, Transaction, UserId};
 use kv_client::protocol::{Answer, Consistency, Reason, Refusal};
-use raft_core::configuration::Configuration;
 use raft_core::error::ReadError;
 use raft_core::node::{self, Submitted};
 use raft_core::types::{EntryId, LogIndex};
@@ -21,7 +20,7 @@ use super::budget::{Share, Use};
 use super::fairness::{Permit, Work};
 use super::reply::{Reply, ServiceResponse};
 use super::request::Caller;
-use super::{Service, Stage};
+use super::{Lifecycle, Service, Stage};
 use crate::limits::{
     INITIAL_UNPAGED_RESULT_BYTES, MAX_INLINE_COMMAND_BYTES, MAX_UNPAGED_RESULT_BYTES, MAX_VISITS_PER_WRITE,
 };
@@ -282,16 +281,12 @@ impl Service {
     /// Returns why clients must not read the store, or `None` if they may. A node that has never applied an entry, or was
     /// removed from the cluster, could wrongly report that a key does not exist.
     pub(super) fn unreadable_reason(&self, applied: LogIndex) -> Option<Reason> {
-        let observation = self.observed.borrow();
-        let lists_this_node =
-            |members: &Arc<Configuration>| members.member(self.parts.local.node_id).is_some();
-        match applied == LogIndex::ZERO {
-            true if observation.cluster_id.is_none() => Some(Reason::NoCluster),
-            true => Some(Reason::NothingApplied),
-            false if self.health().current().is_removed => Some(Reason::NoMember),
-            false => {
-                (!observation.configuration.as_ref().is_some_and(lists_this_node)).then_some(Reason::NoMember)
-            }
+        let has_applied = applied > LogIndex::ZERO;
+        match self.lifecycle() {
+            Lifecycle::Removed => Some(Reason::NoMember),
+            _ if !has_applied && self.cluster_id().is_none() => Some(Reason::NoCluster),
+            _ if !has_applied => Some(Reason::NothingApplied),
+            _ => (!self.is_listed()).then_some(Reason::NoMember),
         }
     }
 }

@@ -10,11 +10,11 @@ use raft_core::error::ReadError;
 use raft_core::node::Consistency;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::Service;
 use super::availability::Condition;
 use super::budget::{Share, Use};
 use super::fairness::Work;
 use super::reply::{Reply, ServiceResponse};
+use super::{Lifecycle, Service};
 use crate::limits::{MAX_WATCH_BACKOFF, MAX_WATCH_POLL_TIMEOUT, MIN_WATCH_BACKOFF, WATCH_POLL_COST_BYTES};
 use crate::store::{Changed, Feed, Position, Store};
 use crate::tasks::notifier::{Inbox, Notifier, Registration};
@@ -86,7 +86,9 @@ impl Service {
     /// # Errors
     /// Fails if clients may not currently read this node's state.
     pub(crate) async fn with_feed<R>(&self, read: impl FnOnce(&Feed) -> R) -> Result<R, Refusal> {
-        self.refuse_if_diverged()?;
+        if self.lifecycle() == Lifecycle::Diverged {
+            return Err(Refusal::NotApplied(Reason::NothingApplied));
+        }
         let (_paused, watches) = (self.watches().pause().await, self.watches().clone());
         let copy = move |store: &Store| (watches.follow(store), store.stats().applied_index);
         let copied = self.parts.node.read(Consistency::Serializable, copy).await;
@@ -138,7 +140,8 @@ impl Service {
             let must_respond = is_new_watch || (resumes_mid_revision && query.after.is_empty());
             if let Some(registration) = registration.filter(|_| !must_respond) {
                 let may_miss_changes = |now: &Condition| {
-                    now.is_leader_missing || now.is_stuck || now.is_removed || now.has_diverged
+                    let has_failed = !matches!(now.lifecycle(), Lifecycle::Joining | Lifecycle::Serving);
+                    has_failed || now.is_leader_missing || now.is_stuck
                 };
                 tokio::select! {
                     biased;

@@ -14,6 +14,7 @@ mod gateway;
 mod greedy_clients;
 mod guards;
 mod leases;
+mod lifecycle;
 mod limits;
 mod moving;
 mod probes;

@@ -14,6 +14,8 @@ const MANUAL: &[(&str, &str)] = &[
     ("kv-service/src/node/bootstrap/reason.rs", "has already been bootstrapped"),
     ("kv-service/src/node/bootstrap/reason.rs", "is not a member of it"),
     ("kv-service/src/node/bootstrap/reason.rs", "runs etcd"),
+    ("kv-service/src/server/rpc/errors.rs", "has not caught up"),
+    ("kv-service/src/server/rpc/retries.rs", "there is no connection available"),
     ("kv-service/src/service/guards.rs", "a second cluster"),
     ("kv-service/src/service/guards.rs", "writes do not complete"),
     ("kv-service/src/service/login.rs", "a login has failed"),

@@ -21,7 +21,7 @@ use kv_client::etcd::etcdserverpb::{
     AuthUserRevokeRoleRequest, AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse,
     ResponseHeader,
 };
-use kv_client::protocol::{Body, Credentials, Refusal, decode_head};
+use kv_client::protocol::{Body, Credentials, decode_head};
 
 use super::kv;
 use tokio::time::{Instant, sleep};
@@ -29,8 +29,10 @@ use tokio::time::{Instant, sleep};
 use crate::backup::etcd::access::etcd_permission;
 use crate::limits::FAILED_STEP_BACKOFF;
 use crate::server::rpc::call::{Call, unexpected};
+use crate::server::rpc::retries::Retries;
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
+use crate::service::Lifecycle;
 use crate::store::{Access, Rights};
 
 pub(crate) async fn authenticate(
@@ -38,17 +40,13 @@ pub(crate) async fn authenticate(
     request: AuthenticateRequest,
 ) -> Result<AuthenticateResponse, Status> {
     let service = Arc::clone(&call.api.service);
-    // Wait for the first leader, because etcd's Go client permanently cancels its watches if authentication fails.
-    let access = loop {
-        match service.confirmed_access().await {
-            Ok(access) => break access,
-            Err(_) if Instant::now() + FAILED_STEP_BACKOFF < call.deadline => {
-                sleep(FAILED_STEP_BACKOFF).await
-            }
-            Err(Refusal::NoLeader) => return Err(call.api.no_leader()),
-            Err(refusal) => return Err(errors::refused(&refusal)),
-        }
+    // A node that does not know its users yet needs a leader. The Go client tries another member meanwhile.
+    let patience = match call.retries {
+        Retries::ReadsAndWrites => call.retries.earliest_refusal(Instant::now(), call.expires),
+        Retries::Reads | Retries::Nothing => call.deadline,
     };
+    service.wait_until_logins_work(patience).await.map_err(|refusal| errors::refused(&refusal))?;
+    let access = service.access();
     if !access.is_enabled() {
         // Catch up in case authentication was just enabled. Without a leader, fall back to the local state.
         drop(call.catch_up().await);
@@ -57,13 +55,15 @@ pub(crate) async fn authenticate(
         return Err(Status::new(Code::FailedPrecondition, "etcdserver: authentication is not enabled"));
     }
     let credentials = Credentials::Password { user: request.name, password: Secret(request.password) };
-    let user = match service.log_in(&credentials, call.api.client.source).await {
-        Ok(user) => user,
-        Err(Refusal::Busy) => return Err(errors::busy()),
-        Err(refusal) => return Err(errors::refused(&refusal)),
-    };
+    let user = service.log_in(&credentials, call.api.client.source).await;
+    let user = user.map_err(|refusal| errors::refused(&refusal))?;
     let Secret(token) = call.api.policy.tokens.issue(&service.access(), user).ok_or_else(unexpected)?;
-    Ok(AuthenticateResponse { header: Some(call.header().await?), token })
+    // The wait for a password check can outlast the deadline, and a node that is not serving may have no revision.
+    let header = match service.lifecycle() {
+        Lifecycle::Serving => Call::with_default_timeout(&call.api).header().await.ok(),
+        _ => None,
+    };
+    Ok(AuthenticateResponse { header: Some(header.unwrap_or_else(|| call.api.header(0, 0))), token })
 }
 
 /// Reads the users and roles linearizably. Fails unless the caller has the `root` role.

@@ -5,7 +5,7 @@ use kv_client::etcd::etcdserverpb::{
     MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest,
     MemberUpdateResponse, ResponseHeader,
 };
-use kv_client::protocol::{Body, ChangeRefusal, MemberChange, Refusal};
+use kv_client::protocol::{Body, ChangeRefusal, MemberChange, Reason, Refusal};
 use raft_core::configuration;
 use raft_core::types::NodeId;
 use tokio::time::{Instant, sleep};
@@ -23,6 +23,10 @@ pub(crate) async fn list(mut call: Call, request: MemberListRequest) -> Result<M
         call.catch_up().await?;
     }
     let (header, members) = members(&mut call).await?;
+    // Clients replace their endpoints with this list, so it must never be empty.
+    if members.is_empty() {
+        return Err(refused(&Refusal::NotApplied(Reason::NoCluster)));
+    }
     Ok(MemberListResponse { header: Some(header), members })
 }
 

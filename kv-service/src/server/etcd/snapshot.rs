@@ -21,7 +21,7 @@ use crate::server::rpc::requests::Requests;
 use crate::server::rpc::responses::{Outgoing, ResponseSender, spawn_handler, text};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
-use crate::service::WithoutLeader;
+use crate::service::{Lifecycle, WithoutLeader};
 
 /// A backup that a background thread produces in chunks.
 struct Download {
@@ -39,7 +39,9 @@ impl Download {
     ) -> Result<Self, Status> {
         let permit = Arc::clone(&api.service.backup_downloads).try_acquire_owned();
         let permit = permit.map_err(|_all_taken| too_many_downloads())?;
-        api.service.refuse_if_diverged().map_err(|_| errors::diverged_backup())?;
+        if api.service.lifecycle() == Lifecycle::Diverged {
+            return Err(errors::diverged_backup());
+        }
         let store = api
             .service
             .copy_for_backup(api.user, without_leader)

@@ -4,27 +4,30 @@
 use std::convert::Infallible;
 use std::io;
 use std::pin::Pin;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::BytesMut;
 use futures_util::FutureExt;
+use hyper::header::{CONNECTION, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use raft_net::connector::BoxStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::watch;
 
+use super::header_timer::HeaderTimer;
 use super::http2::{self, Resources};
-use super::routes;
 use super::websocket::Upgrade;
+use super::{routes, shedding};
 use crate::limits::MAX_HTTP_HEADER_BYTES;
 use crate::server::error::ConnectionError;
 use crate::server::rpc::Api;
 use crate::server::rpc::body::Incoming;
-use crate::server::rpc::responses::Outgoing;
+use crate::server::rpc::responses::{CloseConnection, Outgoing};
 
 /// The HTTP version of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,36 +36,53 @@ pub(crate) enum Version {
     Http2,
 }
 
-/// Serves a client until it disconnects. On shutdown, returns once all in-flight calls have completed.
+/// Serves a client until it disconnects. If the node shuts down or stops serving keys, returns once all in-flight calls
+/// have completed. While `is_crowded`, idle HTTP/1 connections are closed.
 ///
 /// # Errors
 /// The connection has failed, or the client has violated the protocol.
 pub(crate) async fn serve(
-    stream: BoxStream,
-    first_bytes: BytesMut,
+    mut stream: BoxStream,
+    mut first_bytes: BytesMut,
     version: Version,
-    api: Api,
+    mut api: Api,
+    is_crowded: Arc<AtomicBool>,
 ) -> Result<(), ConnectionError> {
-    let (stopping, calls) = (api.stopping.clone(), Arc::clone(api.service.grpc_calls()));
-    let max_streams = api.service.parts().config.max_streams;
-    let (resources, api) =
-        (Resources { account: Arc::clone(&api.client.memory), calls, max_streams }, Arc::new(api));
+    if version == Version::Http2 {
+        api.is_delayed_channel =
+            Box::pin(shedding::delay_channel(&api, &mut stream, &mut first_bytes)).await?;
+    }
+    let mut stopping = api.stopping.clone();
+    let service = Arc::clone(&api.service);
+    let closing = async {
+        tokio::select! {
+            biased;
+            _ = stopping.changed() => {}
+            () = service.stops_serving() => {}
+        }
+    };
+    let resources = Resources {
+        account: Arc::clone(&api.client.memory),
+        calls: Arc::clone(service.grpc_calls()),
+        max_streams: service.parts().config.max_streams,
+    };
+    let api = Arc::new(api);
     let handler = move |request| routes::handle(Arc::clone(&api), version, request);
-    serve_with(stream, first_bytes, version, resources, stopping, handler).await
+    serve_with(Sniffed::new(first_bytes, stream), version, resources, is_crowded, Box::pin(closing), handler)
+        .await
 }
 
-/// Like [`serve`], but with a custom handler.
+/// Like [`serve`], but with a custom handler, and a custom event that closes the connection.
 pub(crate) async fn serve_with<F: Future<Output = Response<Outgoing>>>(
-    stream: BoxStream,
-    first_bytes: BytesMut,
+    stream: Sniffed,
     version: Version,
     resources: Resources,
-    mut stopping: watch::Receiver<bool>,
+    is_crowded: Arc<AtomicBool>,
+    closing: impl Future<Output = ()>,
     handler: impl Fn(Request<Incoming>) -> F,
 ) -> Result<(), ConnectionError> {
-    let stream = Sniffed { first_bytes, stream };
     if version == Version::Http2 {
-        return Ok(Box::pin(http2::serve(Box::new(stream), resources, stopping, handler)).await?);
+        return Ok(Box::pin(http2::serve(Box::new(stream), resources, closing, handler)).await?);
     }
     let upgrade = OnceLock::<Box<Upgrade>>::new();
     let service = service_fn(|request: Request<hyper::body::Incoming>| {
@@ -70,15 +90,19 @@ pub(crate) async fn serve_with<F: Future<Output = Response<Outgoing>>>(
             if let Some(accepted) = response.extensions_mut().remove() {
                 upgrade.get_or_init(|| accepted);
             }
+            if response.extensions().get::<CloseConnection>().is_some() {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
             Ok::<_, Infallible>(response)
         })
     });
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).max_buf_size(MAX_HTTP_HEADER_BYTES);
+    http.timer(HeaderTimer { has_input: Arc::clone(&stream.has_input), is_crowded });
+    http.max_buf_size(MAX_HTTP_HEADER_BYTES);
     let mut connection = Box::pin(http.serve_connection(TokioIo::new(stream), service).with_upgrades());
     tokio::select! {
         ended = connection.as_mut() => ended?,
-        _ = stopping.changed() => {
+        () = closing => {
             connection.as_mut().graceful_shutdown();
             connection.as_mut().await?;
         }
@@ -92,8 +116,16 @@ pub(crate) async fn serve_with<F: Future<Output = Response<Outgoing>>>(
 
 /// A connection whose first bytes the node has already read, to detect the protocol.
 pub(crate) struct Sniffed {
-    pub(crate) first_bytes: BytesMut,
-    pub(crate) stream: BoxStream,
+    first_bytes: BytesMut,
+    stream: BoxStream,
+    /// See [`HeaderTimer::has_input`].
+    has_input: Arc<AtomicBool>,
+}
+
+impl Sniffed {
+    pub(crate) fn new(first_bytes: BytesMut, stream: BoxStream) -> Self {
+        Self { first_bytes, stream, has_input: Arc::default() }
+    }
 }
 
 impl AsyncRead for Sniffed {
@@ -103,11 +135,13 @@ impl AsyncRead for Sniffed {
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if self.first_bytes.is_empty() {
-            return Pin::new(&mut self.stream).poll_read(context, into);
+            ready!(Pin::new(&mut self.stream).poll_read(context, into))?;
+        } else {
+            let (now, later) = self.first_bytes.split_at(self.first_bytes.len().min(into.remaining()));
+            into.put_slice(now);
+            self.first_bytes = later.into();
         }
-        let (now, later) = self.first_bytes.split_at(self.first_bytes.len().min(into.remaining()));
-        into.put_slice(now);
-        self.first_bytes = later.into();
+        self.has_input.store(true, Relaxed);
         Poll::Ready(Ok(()))
     }
 }

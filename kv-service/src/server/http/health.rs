@@ -14,6 +14,7 @@ use crate::server::rpc::call::Call;
 use crate::server::rpc::framing::Encoding;
 pub(super) use crate::server::rpc::framing::is_probe;
 use crate::server::rpc::responses::{Outgoing, text};
+use crate::service::Lifecycle;
 use crate::store::AlarmKind;
 
 #[derive(Clone, Copy)]
@@ -54,7 +55,12 @@ impl Check {
                 let is_intact = service.local_alarms().iter().all(|alarm| alarm.kind != AlarmKind::Corrupt);
                 require(is_intact, "alarm activated: CORRUPT")
             }
-            Self::SerializableRead => call.header().await.map(drop).map_err(|status| status.text.into()),
+            Self::SerializableRead => {
+                if service.lifecycle() == Lifecycle::Joining {
+                    call.api.check_serving().map_err(|status| status.text)?;
+                }
+                call.header().await.map(drop).map_err(|status| status.text.into())
+            }
             Self::LinearizableRead => {
                 service.memory_shortage().map_or(Ok(()), Err)?;
                 call.catch_up().await.map_err(|status| status.text)?;

@@ -23,10 +23,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::{Buf, BytesMut};
+use futures_util::FutureExt;
 use hyper::{Method, Request, Response};
 use raft_net::connector::{BoxStream, write_some};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::watch;
 use tokio::task::coop::unconstrained;
 use tokio::task::yield_now;
 use tokio::time::{Sleep, sleep, timeout};
@@ -41,9 +41,32 @@ use frames::Violation;
 pub(crate) use session::Resources;
 use session::Session;
 
+/// Reads a connection up to its first request, and returns the method. A health probe sends its request immediately,
+/// whereas a gRPC channel first waits for the server's `SETTINGS`. Cancel-safe: all bytes that were read are in `bytes`.
+pub(crate) async fn await_request(stream: &mut BoxStream, bytes: &mut BytesMut) -> io::Result<Method> {
+    const MAX_BYTES: usize = 32 << 10;
+    loop {
+        if let Some(method) = first_method(bytes) {
+            return Ok(method);
+        }
+        if bytes.len() > MAX_BYTES {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        if stream.read_buf(bytes).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+}
+
+/// Whether the `bytes` that a connection starts with change no setting.
+pub(super) fn has_default_settings(bytes: &[u8]) -> bool {
+    let mut rest = bytes.get(frames::PREFACE.len()..).unwrap_or_default();
+    !matches!(frames::Frame::split(&mut rest), Ok(Some(settings)) if !settings.payload.is_empty())
+}
+
 /// The method of the first request in the `bytes` that a connection starts with, or `None` if it has not arrived yet.
 /// Headers that are invalid or span several frames count as a POST.
-pub(crate) fn first_method(bytes: &[u8]) -> Option<Method> {
+fn first_method(bytes: &[u8]) -> Option<Method> {
     let mut rest = bytes.get(frames::PREFACE.len()..)?;
     loop {
         let frame = frames::Frame::split(&mut rest).ok()??;
@@ -54,14 +77,14 @@ pub(crate) fn first_method(bytes: &[u8]) -> Option<Method> {
     }
 }
 
-/// Serves a client until it disconnects. On shutdown, returns once all in-flight calls have completed.
+/// Serves a client until it disconnects. After `closing`, returns once all in-flight calls have completed.
 ///
 /// # Errors
 /// The connection has failed, or the client has violated the protocol.
 pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
     socket: BoxStream,
     resources: Resources,
-    mut stopping: watch::Receiver<bool>,
+    closing: impl Future<Output = ()>,
     handler: impl Fn(Request<Incoming>) -> F,
 ) -> io::Result<()> {
     let account = Arc::clone(&resources.account);
@@ -75,16 +98,13 @@ pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
         silent_intervals: 0,
         window_check: None,
     };
-    let (mut interval, mut stop, mut is_stopping) =
-        (pin!(sleep(HTTP2_PING_INTERVAL)), pin!(stopping.changed()), false);
+    let mut interval = pin!(sleep(HTTP2_PING_INTERVAL));
+    let mut closing = pin!(closing.fuse());
     let mut memory_pressure = pin!(account.release_requested());
     let result = loop {
         tokio::select! {
             biased;
-            _ = &mut stop, if !is_stopping => {
-                is_stopping = true;
-                connection.session.announce_close();
-            }
+            () = &mut closing => connection.session.out.announce_close(),
             () = &mut interval => {
                 interval.set(sleep(HTTP2_PING_INTERVAL));
                 connection.check_keepalive()?;

@@ -9,21 +9,22 @@ use hyper::header::{
 };
 use hyper::{Method, Request, Response, StatusCode};
 use kv_client::command::UserId;
-use kv_client::protocol::Refusal;
 use serde_json::json;
 use tokio::time::Instant;
 
 use super::calls::{
     Endpoint, Route, WATCH, boxed, immediate, is_for_operators, strip_json_prefix, unknown_method,
 };
-use super::{Version, health, pages, websocket};
+use super::{Version, health, pages, shedding, websocket};
 use crate::server::etcd::{lock, watch};
 use crate::server::rpc::body::Incoming;
 use crate::server::rpc::exchange::Exchange;
 use crate::server::rpc::framing::{Encoding, is_websocket};
 use crate::server::rpc::responses::{Outgoing, text};
+use crate::server::rpc::retries::resumable;
 use crate::server::rpc::status::Status;
 use crate::server::rpc::{Api, Scope, errors, login};
+use crate::service::Lifecycle;
 
 /// Handles an HTTP request.
 pub(super) fn handle(
@@ -99,23 +100,33 @@ fn select_route(api: Arc<Api>, request: Request<Incoming>) -> Route {
         {
             not_found()
         }
-        _ if api.must_await_auth_state(request.headers()) => boxed(async move {
-            match api.service.confirmed_access().await {
-                Err(refusal) if login::token(request.headers()).is_some() => {
-                    let status = if refusal == Refusal::NoLeader {
-                        api.no_leader()
-                    } else {
-                        errors::refused(&refusal)
-                    };
-                    encoding(is_json).error_response(&status)
-                }
-                // A request without a token proceeds even if no leader has confirmed the authentication state, so that
-                // a client with a certificate keeps at least anonymous access.
-                _ => route_rpc(api, request).run().await,
-            }
-        }),
+        _ if api.service.lifecycle() != Lifecycle::Serving
+            && request.method() == Method::POST
+            && let Some(endpoint) = Endpoint::by_path(path) =>
+        {
+            boxed(shedding::handle(api, endpoint, encoding(is_json), request, route_before_serving))
+        }
         _ => route_rpc(api, request),
     }
+}
+
+/// Like [`route_rpc`], on a node that may not know yet whether authentication is enabled.
+fn route_before_serving(api: Arc<Api>, request: Request<Incoming>) -> Route {
+    // A login does its own waiting, and the Go client sends its previous token with it.
+    let needs_login = Endpoint::by_path(request.uri().path()).is_some_and(|endpoint| endpoint.needs_login);
+    if !needs_login || !api.must_await_auth_state(request.headers()) {
+        return route_rpc(api, request);
+    }
+    boxed(async move {
+        match api.service.confirmed_access().await {
+            Err(refusal) if login::token(request.headers()).is_some() => {
+                reject(&request, &resumable(errors::refused(&refusal))).run().await
+            }
+            // A request without a token proceeds even if no leader has confirmed the authentication state, so that a
+            // client with a certificate keeps at least anonymous access.
+            _ => route_rpc(api, request).run().await,
+        }
+    })
 }
 
 const fn encoding(is_json: bool) -> Encoding {
@@ -169,7 +180,9 @@ fn route_rpc(api: Arc<Api>, request: Request<Incoming>) -> Route {
             let api = api
                 .authenticate(false, None, request.headers())
                 .expect("cannot fail when no login is required");
-            return immediate(Exchange::new(api, encoding, request).stream(false, watch::refuse_token));
+            let headers = request.headers().clone();
+            let refuse = |api, requests, sender| watch::refuse_token(api, headers, requests, sender);
+            return immediate(Exchange::new(api, encoding, request).stream(false, refuse));
         }
         Err(status) if lock::is_lock_or_election_path(path) => {
             return immediate(encoding.error_response(&lock::with_etcd_code(status)));

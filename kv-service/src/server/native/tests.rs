@@ -217,6 +217,7 @@ impl Node {
                 resources,
                 self.context.clone(),
                 Arc::default(),
+                Arc::default(),
             )),
         )
     }

@@ -10,14 +10,16 @@ use kv_client::command::{
 };
 use kv_client::etcd::etcdserverpb::ResponseHeader;
 use kv_client::protocol::{Answer, Body, Consistency, Reason, Refusal};
+use raft_core::types::LogIndex;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
+use super::retries::{Retries, not_started};
 use super::status::{Code, Status};
 use super::{Api, errors};
 use crate::limits::{INITIAL_MEMORY_BACKOFF, MAX_INLINE_RESPONSE_BYTES, MAX_RETRY_BACKOFF};
 use crate::server::placement::leave_consensus_thread;
 use crate::service::{
-    Caller, Condition, Request, RequestContext, ServiceResponse, Share, Trace, Use, Withdrawal,
+    Caller, Condition, Lifecycle, Request, RequestContext, ServiceResponse, Share, Trace, Use, Withdrawal,
 };
 use crate::store::{AlarmKind, ExtraCommand};
 
@@ -32,6 +34,7 @@ pub(crate) struct Call {
     pub(crate) share: Share,
     /// Whether the call must fail if the node has no leader.
     pub(crate) needs_leader: bool,
+    pub(crate) retries: Retries,
     /// Whether reads report an election at once, instead of waiting for the next leader.
     pub(crate) is_probe: bool,
     /// Set for a call that runs in its own task, on behalf of a client's call that can end earlier.
@@ -62,6 +65,7 @@ impl Call {
             expires: None,
             share: Share::none(),
             needs_leader: false,
+            retries: Retries::Nothing,
             is_probe: false,
             withdrawal: None,
         }
@@ -82,8 +86,8 @@ impl Call {
         let caller = Caller { forwards: true, no_revision_wait: true, ..caller };
         let is_local_read = caller.is_serializable
             || matches!(body, Body::Read { consistency: Consistency::Serializable, .. });
-        if is_local_read && !self.is_probe {
-            api.service.wait_for_first_state(deadline).await;
+        if is_local_read && api.service.lifecycle() == Lifecycle::Joining {
+            Box::pin(self.wait_for_local_state(caller.user)).await?;
         }
         let build_request = |share, began| {
             let context = RequestContext { started_at: began, deadline, caller, share };
@@ -106,7 +110,7 @@ impl Call {
             let retries = Box::pin(async {
                 let trace = Trace::for_retries(&api.client, &build_request(Share::none(), began)?);
                 let send = || Ok(submit(build_request(Share::none(), Instant::now())?, None));
-                let last = self.retry(answered, is_write, send).await;
+                let last = self.retry(answered, is_write, began, send).await;
                 match (trace, &last) {
                     (Some(trace), Ok(last)) => trace.end_with_response(last, || true),
                     (Some(trace), Err(status)) => trace.end(|| status.text.to_string()),
@@ -122,22 +126,57 @@ impl Call {
         self.convert_response(answered)
     }
 
+    /// Holds back a local read until a joining node has caught up. Reads by the node itself serve no keys, and need only
+    /// some state.
+    async fn wait_for_local_state(&self, user: UserId) -> Result<(), Status> {
+        let service = &self.api.service;
+        let is_internal = user == UserId::CLUSTER;
+        if self.is_probe || is_internal && service.parts().node.applied_index() > LogIndex::ZERO {
+            return Ok(());
+        }
+        service.wait_while_joining(self.deadline, |now| now.lacks_quorum).await;
+        if is_internal { Ok(()) } else { self.api.check_serving() }
+    }
+
+    /// Waits out an election, and paces the retries of a call that `began` then. Returns whether there is a leader.
+    async fn wait_for_leader(&self, began: Instant) -> bool {
+        let service = &self.api.service;
+        if self.is_probe {
+            return false;
+        }
+        let paced_until = self.retries.earliest_refusal(began, self.expires).min(self.deadline);
+        service.wait_for_leader(self.deadline).await
+            || service.parts().forwarder.wait_for_leader(paced_until).await.is_some()
+    }
+
+    /// Sends a write that has had no effect back to a client that will repeat it, if the node finds no leader. Any other
+    /// client's write waits for a leader until its deadline.
+    async fn redirect_without_leader(&self) -> Result<(), Status> {
+        if self.retries == Retries::ReadsAndWrites
+            && !self.api.service.has_leader()
+            && !Box::pin(self.wait_for_leader(Instant::now())).await
+        {
+            return Err(not_started());
+        }
+        Ok(())
+    }
+
     /// Retries a request with backoff until the response is final or the deadline passes. A read also ends once the
     /// node lacks a quorum, because the client can safely repeat it on another node.
     async fn retry<F: Future<Output = ServiceResponse>>(
         &self,
         mut answered: ServiceResponse,
         is_write: bool,
+        began: Instant,
         send: impl Fn() -> Result<F, Status>,
     ) -> Result<ServiceResponse, Status> {
         let mut retry_permit = None;
         let mut backlog = None;
         let mut backoff = INITIAL_MEMORY_BACKOFF;
         while answered.must_retry() {
-            if !is_write
-                && answered.result == Err(Refusal::NoLeader)
-                && (self.is_probe || !self.api.service.wait_for_leader(self.deadline).await)
-            {
+            if is_write {
+                self.redirect_without_leader().await?;
+            } else if answered.result == Err(Refusal::NoLeader) && !self.wait_for_leader(began).await {
                 break;
             }
             let wait = async {
@@ -179,6 +218,7 @@ impl Call {
     /// Applies a command to the store and returns its outcome.
     pub(crate) async fn apply(&mut self, command: &Command<'_>) -> Result<Served<Outcome>, Status> {
         self.refuse_if_corrupt()?;
+        self.redirect_without_leader().await?;
         let mut bytes = Vec::new();
         command.encode_wide(&mut bytes).map_err(|error| errors::command(&error))?;
         self.apply_encoded(bytes.into(), Caller::default()).await
@@ -225,6 +265,7 @@ impl Call {
         let is_read_only = transaction.is_read_only();
         if !is_read_only {
             self.refuse_if_corrupt()?;
+            self.redirect_without_leader().await?;
         }
         let (command, mut bytes) = (Command::Transaction(transaction), Vec::with_capacity(512));
         let Command::Transaction(transaction) = &command else {
@@ -264,14 +305,9 @@ impl Call {
 
     fn convert_response(&self, answered: ServiceResponse) -> Result<Served, Status> {
         let header = self.api.header(answered.revision, answered.term);
-        let answer = answered.result.map_err(|refusal| match self.api.service.refuse_if_diverged() {
-            Err(diverged) if diverged == refusal => errors::diverged(),
-            _ => match self.api.service.memory_shortage() {
-                Some(text) if refusal == Refusal::NotApplied(Reason::NothingApplied) => {
-                    Status::new(Code::Unavailable, text)
-                }
-                _ => self.api.refused(&refusal),
-            },
+        let answer = answered.result.map_err(|refusal| match self.api.check_serving() {
+            Err(reason) if refusal == Refusal::NotApplied(Reason::NothingApplied) => reason,
+            _ => self.api.refused(&refusal),
         })?;
         Ok(Served { answer, data: answered.data, header })
     }
@@ -294,10 +330,21 @@ pub(crate) struct Needs {
 }
 
 impl Api {
-    /// The error for a stream, or the login before it, on a node without a leader. etcd's Go client ends its watches
-    /// for good on etcd's own error. etcd never sends that error before its first leader, so neither does this node.
-    pub(crate) fn no_leader(&self) -> Status {
-        if self.service.has_had_leader() { errors::no_leader() } else { errors::no_leader_yet() }
+    /// Fails with the reason if the node is not [`Lifecycle::Serving`].
+    pub(crate) fn check_serving(&self) -> Result<(), Status> {
+        let service = &self.service;
+        Err(match service.lifecycle() {
+            Lifecycle::Serving => return Ok(()),
+            Lifecycle::Joining if service.cluster_id().is_none() => {
+                errors::refused(&Refusal::NotApplied(Reason::NoCluster))
+            }
+            Lifecycle::Joining => errors::not_caught_up(),
+            Lifecycle::Removed => errors::removed(),
+            Lifecycle::Diverged => errors::diverged(),
+            Lifecycle::OutOfMemory => {
+                Status::new(Code::Unavailable, service.parts().memory.shortage_message())
+            }
+        })
     }
 
     /// Runs `call` until it completes or the node can no longer serve it, in which case the error makes the client fail
@@ -307,20 +354,16 @@ impl Api {
         needs: Needs,
         call: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
-        let cannot_serve = |state: &Condition| {
-            state.is_removed
-                || needs.changes && state.has_diverged
-                || needs.leader && (state.has_lost_leader || needs.changes && state.is_stuck)
+        let cannot_serve = |state: &Condition| match state.lifecycle() {
+            Lifecycle::Removed => true,
+            Lifecycle::Diverged | Lifecycle::OutOfMemory if needs.changes => true,
+            _ => needs.leader && (state.has_lost_leader || needs.changes && state.is_stuck),
         };
         let mut stopping = self.stopping.clone();
         tokio::select! {
             biased;
-            condition = self.service.health().wait_for(cannot_serve) => {
-                Err(match condition {
-                    Condition { is_removed: true, .. } => errors::removed(),
-                    Condition { has_diverged: true, .. } => errors::diverged(),
-                    _ => self.no_leader(),
-                })
+            _ = self.service.health().wait_for(cannot_serve) => {
+                Err(self.check_serving().err().unwrap_or_else(errors::no_leader))
             }
             () = async { drop(stopping.wait_for(|stops| *stops).await) } => Err(errors::stopped()),
             result = call => result,
@@ -331,7 +374,9 @@ impl Api {
         // etcd cluster ids are 64 bits, so send the lower half of our 128-bit id.
         let cluster_id = self.service.cluster_id().map_or(0, |cluster_id| cluster_id.0 as u64);
         let member_id = self.service.local().node_id.get();
-        ResponseHeader { cluster_id, member_id, revision: revision.cast_signed(), raft_term: term }
+        // An entry can be from an earlier term, and Patroni takes a member whose term falls for stale.
+        let raft_term = term.max(self.service.term());
+        ResponseHeader { cluster_id, member_id, revision: revision.cast_signed(), raft_term }
     }
 }
 

@@ -25,8 +25,11 @@ pub(crate) fn no_leader() -> Status {
     Status::new(Code::Unavailable, "etcdserver: no leader")
 }
 
-pub(super) fn no_leader_yet() -> Status {
-    Status::new(Code::Unavailable, "the node has had no leader since it started: retry, or use another node")
+/// The error for a read or a watch on a node that could serve older data than before its restart.
+pub(super) fn not_caught_up() -> Status {
+    let text = "the node has not caught up with a leader since it started, so its data may be stale: retry, or use \
+        another node";
+    Status::new(Code::Unavailable, text)
 }
 
 /// The error if the node is busy, or has no memory left for another open stream or watch.
@@ -34,10 +37,10 @@ pub(crate) fn too_many_requests() -> Status {
     Status::new(Code::ResourceExhausted, "etcdserver: too many requests")
 }
 
-/// Like [`too_many_requests`], for streams and logins. Any code but `Unavailable` makes the Go client and jetcd close
-/// their watches permanently.
+/// Like [`too_many_requests`], for streams and logins. Any other code makes the Go client and jetcd close their watches
+/// permanently, and so does etcd's text in the Go client.
 pub(crate) fn busy() -> Status {
-    Status { code: Code::Unavailable, ..too_many_requests() }
+    Status::new(Code::Unavailable, "too many requests")
 }
 
 /// The error for a new connection when the node already serves the maximum number of clients.
@@ -60,7 +63,7 @@ pub(crate) fn stopped() -> Status {
 }
 
 /// The error for a call that ends because the node is no longer a member.
-pub(crate) fn removed() -> Status {
+pub(super) fn removed() -> Status {
     refused(&Refusal::NotApplied(Reason::NoMember))
 }
 
@@ -71,7 +74,7 @@ pub(crate) fn login_ended() -> Status {
 
 /// The error for key-value requests to a diverged member, whose data differs from the majority's. `Unavailable` makes
 /// the client try another member.
-pub(crate) fn diverged() -> Status {
+pub(super) fn diverged() -> Status {
     Status::new(Code::Unavailable, DIVERGED)
 }
 

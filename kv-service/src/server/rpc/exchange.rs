@@ -10,17 +10,18 @@ use hyper::{Request, Response};
 use prost::Message;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::body::Incoming;
 use super::call::{Call, Needs, with_deadline};
 use super::framing::Encoding;
 use super::requests::{Requests, decode};
 use super::responses::{Outgoing, ResponseSender, Stream, spawn_handler};
+use super::retries::{Retries, not_started, resumable};
 use super::status::{Status, set_grpc_status};
 use super::{Api, errors, json};
 use crate::limits::STREAM_COST_BYTES;
-use crate::service::{Account, Backpressure, Use};
+use crate::service::{Account, Backpressure, Service, Use};
 
 /// An incoming call that is awaiting its response.
 pub(crate) struct Exchange {
@@ -29,6 +30,7 @@ pub(crate) struct Exchange {
     /// Whether the call must fail if the node has no leader. Clients request this with the header
     /// `hasleader`.
     needs_leader: bool,
+    retries: Retries,
     /// The deadline for the node's work on this call, at most a minute after the call arrived. See [`Call::deadline`].
     deadline: Instant,
     /// When the client's `grpc-timeout` expires, if it set one. See [`Call::expires`].
@@ -40,21 +42,12 @@ impl Exchange {
     pub(crate) fn new(api: Arc<Api>, encoding: Encoding, request: Request<Incoming>) -> Self {
         let (headers, service) = (request.headers(), &api.service);
         let limit = headers.get("grpc-timeout").and_then(parse_grpc_timeout);
-        let millis = limit.map_or(0, |limit| u32::try_from(limit.as_millis()).unwrap_or(u32::MAX).max(1));
-        let is_set = |name: &str| headers.get(name).is_some_and(|value| value == "true");
-        let needs_leader =
-            is_set("hasleader") || encoding == Encoding::Json && is_set("grpc-metadata-hasleader");
+        let needs_leader = requires_leader(encoding, headers);
+        let retries = Retries::of(encoding, headers);
         let now = Instant::now();
         let (deadline, expires) =
-            (now + service.request_timeout(millis), limit.and_then(|limit| now.checked_add(limit)));
-        Self { api, encoding, needs_leader, deadline, expires, body: request.into_body() }
-    }
-
-    /// Ignores `hasleader` before the node's first leader. etcd's Go client copies that header from a watch to the
-    /// login that precedes it, and ends the watch for good if the login reports that there is no leader.
-    pub(crate) fn for_login(mut self) -> Self {
-        self.needs_leader &= self.api.service.has_had_leader();
-        self
+            (now + cap_timeout(service, limit), limit.and_then(|limit| now.checked_add(limit)));
+        Self { api, encoding, needs_leader, retries, deadline, expires, body: request.into_body() }
     }
 
     /// Serves a unary call: one request and one response.
@@ -73,13 +66,33 @@ impl Exchange {
             Ok((call, request)) => handler(call, request).await,
             Err(status) => Err(status),
         };
+        encoding.respond(&api.client.memory, result)
+    }
+
+    /// Serves a login. The Go client logs in before it opens a stream, and ends all its watches if that fails for good.
+    /// So a temporary error is always one that it repeats, and the `hasleader` that it copies from the watch is ignored.
+    pub(crate) async fn login<Q, R, F>(mut self, handler: impl FnOnce(Call, Q) -> F) -> Response<Outgoing>
+    where
+        Q: Message + Default + DeserializeOwned,
+        R: Message + Serialize,
+        F: Future<Output = Result<R, Status>>,
+    {
+        self.needs_leader = false;
+        let Self { encoding, retries, .. } = self;
+        let account = Arc::clone(&self.api.client.memory);
+        let earliest_refusal = retries.earliest_refusal(Instant::now(), self.expires);
+        let result = match self.read_single().await {
+            Ok((call, request)) => handler(call, request).await,
+            Err(status) => Err(status),
+        };
         match result {
-            Ok(response) => {
-                let mut bytes = Vec::new();
-                encoding.write(&response, &mut bytes);
-                encoding.unary_response(api.client.memory.charge_response(bytes))
+            Err(status) if errors::is_temporary(&status) => {
+                sleep_until(earliest_refusal).await;
+                let status =
+                    if retries == Retries::ReadsAndWrites { not_started() } else { resumable(status) };
+                encoding.error_response(&status)
             }
-            Err(status) => encoding.error_response(&status),
+            result => encoding.respond(&account, result),
         }
     }
 
@@ -104,12 +117,15 @@ impl Exchange {
         let requests = Requests::new(self.body, self.encoding, &self.api);
         let upload_began = self.expires.is_none().then(Instant::now);
         let (request, share) = requests.read_single_encoded().await?;
-        let Self { api, mut deadline, expires, needs_leader, .. } = self;
+        let Self { api, mut deadline, expires, needs_leader, retries, .. } = self;
+        let retries = if needs_leader { Retries::Nothing } else { retries };
         // A client's own timeout includes the upload. The default timeout limits only the node's work.
         if let Some(began) = upload_began {
             deadline += began.elapsed();
         }
-        Ok((Call { api, deadline, expires, share, needs_leader, is_probe: false, withdrawal: None }, request))
+        let call =
+            Call { api, deadline, expires, share, needs_leader, retries, is_probe: false, withdrawal: None };
+        Ok((call, request))
     }
 
     /// Serves a streaming call. The handler runs in its own task even while the client is not reading, so it must await
@@ -132,9 +148,12 @@ impl Exchange {
                 let _until_done = memory;
                 let serving = self.api.while_serving(needs, with_deadline(self.expires, handler));
                 let result = self.api.while_logged_in(serving).await.ok_or_else(errors::login_ended)?;
-                result.map_err(
-                    |status| if status == errors::too_many_requests() { errors::busy() } else { status },
-                )
+                result.map_err(|status| match status {
+                    _ if status == errors::too_many_requests() => errors::busy(),
+                    _ if needs.leader && status == errors::no_leader() => status,
+                    _ if self.retries == Retries::ReadsAndWrites => resumable(status),
+                    _ => status,
+                })
             })
         })
     }
@@ -162,6 +181,21 @@ impl Exchange {
 }
 
 impl Encoding {
+    fn respond<R: Message + Serialize>(
+        self,
+        account: &Arc<Account>,
+        result: Result<R, Status>,
+    ) -> Response<Outgoing> {
+        match result {
+            Ok(response) => {
+                let mut bytes = Vec::new();
+                self.write(&response, &mut bytes);
+                self.unary_response(account.charge_response(bytes))
+            }
+            Err(status) => self.error_response(&status),
+        }
+    }
+
     /// Wraps a fully encoded message in an HTTP response.
     pub(crate) fn unary_response(self, message: Bytes) -> Response<Outgoing> {
         self.response(match self {
@@ -215,6 +249,22 @@ impl Encoding {
         *response.headers_mut() = headers;
         response
     }
+}
+
+/// Whether the client wants the call to fail if the node has no leader.
+pub(crate) fn requires_leader(encoding: Encoding, headers: &HeaderMap) -> bool {
+    let is_set = |name: &str| headers.get(name).is_some_and(|value| value == "true");
+    is_set("hasleader") || encoding == Encoding::Json && is_set("grpc-metadata-hasleader")
+}
+
+/// How long the node works on a call with these headers.
+pub(crate) fn request_timeout(service: &Service, headers: &HeaderMap) -> Duration {
+    cap_timeout(service, headers.get("grpc-timeout").and_then(parse_grpc_timeout))
+}
+
+fn cap_timeout(service: &Service, limit: Option<Duration>) -> Duration {
+    let millis = limit.map_or(0, |limit| u32::try_from(limit.as_millis()).unwrap_or(u32::MAX).max(1));
+    service.request_timeout(millis)
 }
 
 /// Parses the value of a `grpc-timeout` header: a number and a unit, as in `5S` for 5 seconds.

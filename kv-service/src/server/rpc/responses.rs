@@ -35,6 +35,14 @@ pub(crate) enum Outgoing {
     Stream(Box<Stream>),
 }
 
+/// An extension of a response that closes the connection, once its other calls have ended.
+#[derive(Clone, Copy)]
+pub(crate) enum CloseConnection {
+    AfterResponse,
+    /// Instead of the response, an HTTP/2 client learns that the node has not processed the call. `[RFC 9113 §8.7]`
+    Unprocessed,
+}
+
 /// A handler failed with this status code after sending part of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the response failed in the middle of a message: {0:?}")]

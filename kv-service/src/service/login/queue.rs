@@ -144,12 +144,12 @@ mod tests {
 
     #[test]
     fn a_different_name_or_address_overtakes_a_flood_of_guesses() {
-        let check = |guesser: fn(u8) -> Client, other: Client| {
+        let check = |guesser: fn(usize) -> Client, other: Client| {
             let queue = Queue::default();
             let running = queue.join(guesser(0)).try_recv().unwrap();
             let mut guesses: Vec<_> = (1..100).map(|number| queue.join(guesser(number))).collect();
             let mut turn = queue.join(other);
-            guesses.extend((100..200).map(|number| queue.join(guesser(number))));
+            guesses.extend((100..2 * MAX_WAITING_LOGINS).map(|number| queue.join(guesser(number))));
             assert!(turn.try_recv().is_err() && queue.state().waiting.len() == MAX_WAITING_LOGINS);
             drop(running);
             assert!(turn.try_recv().is_ok(), "{other:?}");
@@ -160,7 +160,10 @@ mod tests {
         check(|_| client("192.0.2.1", "root"), client("192.0.2.2", "root"));
         check(|_| client("::ffff:192.0.2.1", "root"), client("::ffff:192.0.2.2", "root"));
         check(|number| client("192.0.2.1", &number.to_string()), client("192.0.2.2", "ann"));
-        check(|number| client(&format!("192.0.2.{number}"), "root"), client("192.0.2.250", "ann"));
+        check(
+            |number| client(&format!("198.18.{}.{}", number / 256, number % 256), "root"),
+            client("192.0.2.250", "ann"),
+        );
         check(|number| client(&format!("2001:db8::{number}"), "root"), client("2001:db8:1::", "root"));
         check(|_| Client::ADMINISTRATOR, client("192.0.2.1", "ann"));
     }

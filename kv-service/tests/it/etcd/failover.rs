@@ -147,12 +147,12 @@ async fn a_stream_and_its_login_get_a_retryable_error_before_the_first_leader() 
     cluster.nodes[0].start();
     cluster.nodes[0].wait_for_status().await;
     let grpc = Grpc::connect(&cluster.nodes[0].client).await;
-    let expected = grpc_error(14, "the node has had no leader since it started: retry, or use another node");
-    assert_eq!(open(&grpc).await.next().await, Err(expected.clone()));
-    let grpc = grpc.with_header("hasleader", "true".to_owned());
+    let failed = open(&grpc).await.next().await.unwrap_err();
+    assert!(failed.code == 14 && failed.text.starts_with("the node belongs to no cluster"), "{failed:?}");
+    let grpc = Grpc::connect(&cluster.nodes[0].client).await.with_header("hasleader", "true".to_owned());
     let login = grpc
         .call::<_, AuthenticateResponse>("etcdserverpb.Auth/Authenticate", AuthenticateRequest::default());
-    assert_eq!(login.await, Err(expected));
+    assert_eq!(login.await, Err(grpc_error(14, "no leader")));
 }
 
 #[tokio::test]

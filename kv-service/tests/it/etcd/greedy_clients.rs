@@ -108,10 +108,7 @@ async fn large_requests_are_refused_while_request_memory_is_exhausted() {
         let mut call = grpc.send_partial::<LeaseKeepAliveRequest, LeaseKeepAliveResponse>(path, bytes).await;
         calls.spawn(async move { call.next().await });
     }
-    assert_eq!(
-        calls.join_next().await.unwrap().unwrap(),
-        Err(grpc_error(14, "etcdserver: too many requests"))
-    );
+    assert_eq!(calls.join_next().await.unwrap().unwrap(), Err(grpc_error(14, "too many requests")));
     // This put succeeds, because the node has freed the memory of the refused request.
     put(&grpc, "key", vec![b'v'; MEGABYTE]).await;
 }

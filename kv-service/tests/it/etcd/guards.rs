@@ -10,8 +10,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kv_client::etcd::etcdserverpb::alarm_request::AlarmAction;
 use kv_client::etcd::etcdserverpb::{
-    AlarmRequest, AlarmResponse, AlarmType, AuthUserDeleteRequest, AuthUserDeleteResponse, RangeRequest,
-    RangeResponse, StatusRequest, StatusResponse,
+    AlarmRequest, AlarmResponse, AlarmType, AuthUserDeleteRequest, AuthUserDeleteResponse, RangeResponse,
+    StatusRequest, StatusResponse,
 };
 
 use super::Grpc;
@@ -386,14 +386,12 @@ async fn a_killed_node_without_a_leader_has_the_access_rules_that_it_had_applied
 
     assert!(probe_passes(&cluster.nodes[leader], "/livez").await);
     let grpc = Grpc::connect(&cluster.nodes[leader].client).await;
-    let read = async |grpc: &Grpc| {
-        let request = RangeRequest { serializable: true, ..requests::get("app/key") };
-        grpc.call::<_, RangeResponse>("etcdserverpb.KV/Range", request).await
+    let status = async |grpc: &Grpc| {
+        grpc.call::<_, StatusResponse>("etcdserverpb.Maintenance/Status", StatusRequest {}).await
     };
-    eventually("a read of root", async || read(&log_in(&grpc, "root", "root's").await.ok()?).await.ok())
-        .await;
+    status(&log_in(&grpc, "root", "root's").await.unwrap()).await.unwrap();
     assert_eq!(
-        read(&grpc.with_header("token", ann)).await,
+        status(&grpc.with_header("token", ann)).await,
         Err(super::grpc_error(16, "etcdserver: invalid auth token"))
     );
     assert!(log_in(&grpc, "ann", "ann's").await.is_err());

@@ -23,6 +23,7 @@ use crate::server::rpc::call::{Call, Served, unexpected, with_deadline};
 use crate::server::rpc::exchange::Exchange;
 use crate::server::rpc::framing::{Encoding, prefix};
 use crate::server::rpc::responses::{Outgoing, ResponseSender, spawn_handler, unless_too_large};
+use crate::server::rpc::retries::Retries;
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
 use crate::service::{Share, Use, Work};
@@ -83,8 +84,10 @@ pub(crate) async fn stream(exchange: Exchange) -> Response<Outgoing> {
 }
 
 async fn receive_and_read(exchange: Exchange) -> Result<RangeResult, Status> {
-    let (call, request): (_, RangeRequest) = exchange.read_single().await?;
-    call.api.detect_health_check(&request.key);
+    let (mut call, request): (_, RangeRequest) = exchange.read_single().await?;
+    if call.api.detect_health_check(&request.key) {
+        call.retries = Retries::Nothing;
+    }
     read(call, request).await
 }
 

@@ -12,6 +12,9 @@ pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 const FRAME_HEADER_BYTES: usize = 9;
 
+/// The payload of the ping that follows the first `GOAWAY`.
+pub(super) const SHUTDOWN_PING: &[u8] = b"stopping";
+
 /// The maximum length of a payload, in both directions.
 pub(super) const MAX_PAYLOAD_BYTES: usize = 16 << 10;
 
@@ -148,6 +151,7 @@ pub(super) struct Output {
     pub(super) needs_table_size_update: bool,
     /// `DATA` bytes sent since the node last sent a ping or heard from the client.
     pub(super) unconfirmed: usize,
+    pub(super) has_sent_go_away: bool,
 }
 
 impl Output {
@@ -206,7 +210,17 @@ impl Output {
         self.frame(SETTINGS, 0, 0, &payload);
     }
 
+    /// Tells the client to start no more calls. Calls already in flight arrive before the ping acknowledgement, and are
+    /// still served. `[RFC 9113 §6.8]`
+    pub(super) fn announce_close(&mut self) {
+        if !self.has_sent_go_away {
+            self.go_away(MAX_31, Code::NoError, "the node is shutting down, or cannot serve keys");
+            self.frame(PING, 0, 0, SHUTDOWN_PING);
+        }
+    }
+
     pub(super) fn go_away(&mut self, last_stream: u32, code: Code, reason: &str) {
+        self.has_sent_go_away = true;
         self.frame(
             GOAWAY,
             0,

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use tokio::io::{DuplexStream, duplex};
 
+use tokio::sync::watch;
+
 use super::frames::*;
 use super::*;
 use crate::fuzz::{SEPARATOR, Target, parts};
@@ -46,9 +48,10 @@ async fn run(setup: usize, script: &[u8]) -> bool {
     let (account, neighbour) = (budget.open_account(), budget.open_account());
     let resources =
         Resources { max_streams: [1000, 3][setup / 3 % 2], ..Resources::with_defaults(Arc::clone(&account)) };
-    let ((mut socket, server_socket), (stop, stopping)) = (duplex(capacity), watch::channel(false));
+    let ((mut socket, server_socket), (stop, mut stopping)) = (duplex(capacity), watch::channel(false));
     let handler = move |request| echo(Arc::clone(&account), request);
-    let server_task = tokio::spawn(serve(Box::new(server_socket), resources, stopping, handler));
+    let closing = async move { _ = stopping.changed().await };
+    let server_task = tokio::spawn(serve(Box::new(server_socket), resources, closing, handler));
     tokio::spawn(Arc::clone(&budget).evict_hoarders());
     let (mut client, mut filled) = (Client::new(), neighbour.charge(Use::Running, 0));
     for step in parts(script) {

@@ -10,7 +10,7 @@ use hyper::{HeaderMap, Request, Response, StatusCode};
 
 use super::draining::DrainingStreams;
 use super::frames::{
-    self, ACK, Code, DEFAULT_WINDOW, END_HEADERS, END_STREAM, Frame, MAX_31, Output, Violation,
+    self, ACK, Code, DEFAULT_WINDOW, END_HEADERS, END_STREAM, Frame, MAX_31, Output, SHUTDOWN_PING, Violation,
 };
 use super::hpack::{Decoder, Head};
 use super::receive_windows::ReceiveWindows;
@@ -20,14 +20,12 @@ use crate::limits::windows::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 use crate::limits::{
     DEFAULT_CALLS_PER_CONNECTION, MAX_CALLS_PER_TURN, MAX_HTTP_HEADER_BYTES, MAX_HTTP2_OUTPUT_BYTES,
 };
-use crate::server::http::calls::{count_start, is_stream};
+use crate::server::http::calls::{count_start, is_stream_or_login};
 use crate::server::rpc::body::Incoming;
 use crate::server::rpc::errors;
 use crate::server::rpc::framing::Encoding;
 use crate::server::rpc::responses::Outgoing;
 use crate::service::{Account, GrpcCalls, Use};
-
-const SHUTDOWN_PING: &[u8] = b"stopping";
 
 const INVALID_SETTING: Violation = Violation(Code::Protocol, "invalid SETTINGS value");
 
@@ -62,6 +60,10 @@ pub(super) struct Session<A, F> {
     has_larger_windows: bool,
     pub(super) receive_windows: ReceiveWindows,
     last_stream: u32,
+    /// The highest stream that has ended, other than as [`Progress::Unprocessed`].
+    last_processed: u32,
+    /// The streams that have ended as [`Progress::Unprocessed`] in this turn.
+    unprocessed: Vec<u32>,
     /// A header block awaiting `CONTINUATION`: the stream ID, the `END_STREAM` flag, and the bytes so far.
     partial_headers: Option<(u32, bool, Vec<u8>)>,
     /// Whether a window update or a ping acknowledgement has shown that the client is reading.
@@ -94,6 +96,8 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             has_larger_windows: false,
             receive_windows: ReceiveWindows::new(),
             last_stream: 0,
+            last_processed: 0,
+            unprocessed: Vec::new(),
             partial_headers: None,
             is_client_reading: false,
             has_preface: false,
@@ -228,6 +232,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
     }
 
     fn remove(&mut self, id: u32) {
+        self.last_processed = self.last_processed.max(id);
         if self.streams.remove(&id).is_none() {
             self.draining.remove(id);
         }
@@ -288,8 +293,11 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
         let request = head.into_request().map_err(|status| refuse(status, &HeaderMap::new()))?;
         let call_metrics = count_start(&self.resources.calls, request.uri().path());
         let Some(memory) = self.resources.account.try_take_now(Use::Arriving, bytes) else {
-            let status =
-                if is_stream(request.uri().path()) { errors::busy() } else { errors::too_many_requests() };
+            let status = if is_stream_or_login(request.uri().path()) {
+                errors::busy()
+            } else {
+                errors::too_many_requests()
+            };
             if let Some(call) = call_metrics {
                 call.end(status.code as usize);
             }
@@ -366,15 +374,19 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             let Some(id) = self.ready.pop_front() else { break };
             self.advance(id, false);
         }
+        self.refuse_unprocessed();
         self.receive_windows.update(&self.resources.account, &mut self.out);
     }
 
-    /// Tells the client to start no more calls. Calls already in flight arrive before the ping acknowledgement, and are
-    /// still served. `[RFC 9113 §6.8]`
-    pub(super) fn announce_close(&mut self) {
-        if !self.is_closing {
-            self.out.go_away(MAX_31, Code::NoError, "the node is shutting down");
-            self.out.frame(frames::PING, 0, 0, SHUTDOWN_PING);
+    /// Closes the connection if a call was left unprocessed. gRPC's C library repeats only the calls after the last stream
+    /// that the `GOAWAY` names, so that is as low as possible.
+    fn refuse_unprocessed(&mut self) {
+        if !self.unprocessed.is_empty() && !mem::replace(&mut self.is_closing, true) {
+            let last_open = self.streams.last_key_value().map_or(0, |(id, _)| *id);
+            self.out.go_away(self.last_processed.max(last_open), Code::NoError, "the node cannot serve keys");
+        }
+        for id in self.unprocessed.drain(..) {
+            self.out.reset(id, Code::RefusedStream);
         }
     }
 
@@ -393,6 +405,10 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             Progress::Done => {
                 let request = stream.unfinished_request();
                 self.finish(id, request);
+            }
+            Progress::Unprocessed => {
+                self.streams.remove(&id);
+                self.unprocessed.push(id);
             }
         }
     }

@@ -15,7 +15,7 @@ use super::wakers::{StreamWaker, WakeQueue};
 use crate::limits::{HTTP2_CALL_COST_BYTES, MAX_HTTP2_OUTPUT_BYTES, MAX_UNREAD_BYTES};
 use crate::server::http::calls::memory_category;
 use crate::server::rpc::body::{Incoming, Pipe};
-use crate::server::rpc::responses::{Interrupted, Outgoing};
+use crate::server::rpc::responses::{CloseConnection, Interrupted, Outgoing};
 use crate::server::rpc::status::{self, result_code};
 use crate::service::{Account, GrpcCall, Share, Use};
 
@@ -64,6 +64,8 @@ pub(super) enum Progress {
     /// Waiting for the socket or the connection window.
     Blocked,
     Done,
+    /// The handler has done nothing, and wants the client to repeat the call elsewhere.
+    Unprocessed,
 }
 
 impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
@@ -131,6 +133,9 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
     pub(super) fn advance(&mut self, out: &mut Output, windows: &mut Windows) -> Progress {
         self.stream_waker.dequeue();
         let progress = self.respond(out, windows);
+        if progress == Progress::Unprocessed {
+            return progress;
+        }
         if progress != Progress::Done
             && !self.is_request_complete
             && let Some(bytes) = self.pipe.window_update()
@@ -201,6 +206,15 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
                     let Poll::Ready(response) = handler.as_mut().poll(&mut context) else {
                         return Progress::Pending;
                     };
+                    match response.extensions().get() {
+                        // The `GOAWAY` comes first, so that the client does not repeat the call on this connection.
+                        Some(CloseConnection::AfterResponse) => out.announce_close(),
+                        Some(CloseConnection::Unprocessed) => {
+                            self.end(response.headers());
+                            return Progress::Unprocessed;
+                        }
+                        None => {}
+                    }
                     let is_last = self.omits_body || response.body().is_end_stream();
                     out.headers(self.id, Some(response.status()), response.headers(), is_last);
                     if is_last {

@@ -246,11 +246,10 @@ fn idle_connection_releases_its_window_grant() {
 #[tokio::test(start_paused = true)]
 async fn closing_connection_still_accepts_delayed_frames() {
     let (mut client, socket) = duplex(4096);
-    let (_stop, stopping) = watch::channel(false);
     tokio::spawn(serve(
         Box::new(socket),
         Resources::with_defaults(Budget::new(0).open_account()),
-        stopping,
+        std::future::pending(),
         echo,
     ));
     let mut out = Output::default();
@@ -264,7 +263,7 @@ async fn closing_connection_still_accepts_delayed_frames() {
 #[test]
 fn a_closing_connection_answers_open_calls_and_refuses_new_ones() {
     let mut peer = Peer::new();
-    peer.session.announce_close();
+    peer.session.out.announce_close();
     let ping = peer.take(PING);
     peer.send(HEADERS, END_HEADERS, 1, POST);
     peer.send(PING, ACK, 0, &ping);
@@ -352,12 +351,12 @@ fn malformed_headers_reset_their_call() {
 async fn slow_client_without_window_updates_gets_the_full_response() {
     const BYTES: usize = 12 << 20;
     // The pipe's capacity imitates the kernel's socket buffers.
-    let ((mut client, socket), (_stop, stopping)) = (duplex(8 << 20), watch::channel(false));
+    let (mut client, socket) = duplex(8 << 20);
     let handler = |_| std::future::ready(Response::new(Outgoing::Text(vec![0; BYTES].into())));
     tokio::spawn(serve(
         Box::new(socket),
         Resources::with_defaults(Budget::new(0).open_account()),
-        stopping,
+        std::future::pending(),
         handler,
     ));
     let mut out = Output::default();
@@ -385,11 +384,10 @@ async fn slow_client_without_window_updates_gets_the_full_response() {
 #[tokio::test(start_paused = true)]
 async fn a_client_that_sends_pings_without_reading_needs_little_memory_and_is_disconnected() {
     let ((mut client, socket), budget) = (duplex(4096), Budget::new(8 << 20));
-    let (_stop, stopping) = watch::channel(false);
     let served = tokio::spawn(serve(
         Box::new(socket),
         Resources::with_defaults(budget.open_account()),
-        stopping,
+        std::future::pending(),
         echo,
     ));
     let mut pings = Output::default();

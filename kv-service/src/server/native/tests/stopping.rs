@@ -39,8 +39,15 @@ impl Listing {
         let policy =
             Arc::new(Policy::new(PolicyConfig { has_json_gateway: true, ..PolicyConfig::default() }));
         let context = node.context.clone();
-        let served =
-            serve(Box::new(stream), Access::default(), Capacity::Available, resources, context, policy);
+        let served = serve(
+            Box::new(stream),
+            Access::default(),
+            Capacity::Available,
+            resources,
+            context,
+            policy,
+            Arc::default(),
+        );
         let mut clients = Clients::default();
         clients.connections.spawn(async { served.await.unwrap() });
         let body = r#"{"key":"aw==","range_end":"bA=="}"#;
