@@ -13,7 +13,7 @@ use crate::seeded_bugs::copy::{PlantedBug, SeededBuild};
 use crate::{parallel, workspace};
 
 /// The maximum number of simulator seeds to try for each bug. Nearly all bugs are detected within 1000.
-const MAX_SEEDS: u64 = 4000;
+const MAX_SEEDS: u64 = 10_000;
 
 /// The document with the results of an earlier run, relative to the workspace root.
 const TABLE: &str = "docs/seeded-bugs.md";
