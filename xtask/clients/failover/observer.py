@@ -79,7 +79,9 @@ class Observer(contextlib.ExitStack):
     def repeat(self, client: str, name: str, call: Call) -> None:
         def step() -> None:
             with self.gate:
-                self.start_call(client, name, call)
+                # A call that starts after the end would meet the next event, or the cluster's shutdown.
+                if not self.stop.is_set():
+                    self.start_call(client, name, call)
 
         self.loop(step)
 
