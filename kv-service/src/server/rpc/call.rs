@@ -86,7 +86,7 @@ impl Call {
         let caller = Caller { forwards: true, no_revision_wait: true, ..caller };
         let is_local_read = caller.is_serializable
             || matches!(body, Body::Read { consistency: Consistency::Serializable, .. });
-        if is_local_read && api.service.lifecycle() == Lifecycle::Joining {
+        if is_local_read && api.service.lifecycle() != Lifecycle::Serving {
             Box::pin(self.wait_for_local_state(caller.user)).await?;
         }
         let build_request = |share, began| {

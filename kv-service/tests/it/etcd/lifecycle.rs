@@ -49,7 +49,7 @@ fn local_read(key: &str) -> RangeRequest {
 
 #[track_caller]
 fn assert_unavailable<T: std::fmt::Debug>(result: Result<T, Failed>, reason: &str) {
-    let failed = result.unwrap_err();
+    let failed = result.expect_err("the node refuses");
     assert!(failed.code == 14 && failed.text.contains(reason), "{failed:?}");
 }
 
@@ -63,21 +63,23 @@ struct Channel {
 impl Channel {
     /// Returns `None` if the node drops the connection instead of completing it.
     async fn open(node: &Node, settings: &[u8]) -> Option<Self> {
-        let mut channel =
-            Self { stream: TcpStream::connect(&node.client).await.unwrap(), payload: Vec::new() };
+        let mut channel = Self {
+            stream: TcpStream::connect(&node.client).await.expect("the node answers"),
+            payload: Vec::new(),
+        };
         let mut bytes = BytesMut::from(PREFACE);
         frame(&mut bytes, SETTINGS, 0, 0, settings);
-        channel.stream.write_all(&bytes).await.unwrap();
+        channel.stream.write_all(&bytes).await.expect("the node answers");
         assert_eq!(channel.next_frame().await?, SETTINGS);
         Some(channel)
     }
 
     async fn next_frame(&mut self) -> Option<u8> {
         let mut head = [0; HEAD_BYTES];
-        timeout(WAIT_TIMEOUT, self.stream.read_exact(&mut head)).await.unwrap().ok()?;
+        timeout(WAIT_TIMEOUT, self.stream.read_exact(&mut head)).await.expect("the node answers").ok()?;
         let head = Head::decode(&head);
         self.payload.resize(head.length, 0);
-        self.stream.read_exact(&mut self.payload).await.unwrap();
+        self.stream.read_exact(&mut self.payload).await.expect("the node answers");
         Some(head.kind)
     }
 
@@ -89,8 +91,8 @@ impl Channel {
         let mut bytes = BytesMut::new();
         frame(&mut bytes, HEADERS, END_HEADERS, 1, &headers);
         frame(&mut bytes, DATA, END_STREAM, 1, &grpc(&put_request("key", "refused")));
-        self.stream.write_all(&bytes).await.unwrap();
-        while self.next_frame().await.unwrap() != GOAWAY {}
+        self.stream.write_all(&bytes).await.expect("the node answers");
+        while self.next_frame().await.expect("the node answers") != GOAWAY {}
         assert_eq!(self.payload[..4], [0; 4], "the last stream that was processed");
         assert_eq!(self.next_frame().await, Some(RST_STREAM));
         assert_eq!(self.payload, [0, 0, 0, 7], "REFUSED_STREAM");
@@ -102,13 +104,13 @@ async fn start_aged() -> Cluster {
     let flags = ["--bcrypt-cost=4", "--snapshot-bytes=1MiB", "--snapshot-every=16", "--request-timeout=3s"];
     let cluster = Cluster::start_with(3, &flags);
     let client = cluster.client();
-    client.put("key", "old").await.unwrap();
+    client.put("key", "old").await.expect("the node answers");
     eventually("a snapshot", async || {
-        client.put("filler", vec![7; 40_000]).await.unwrap();
+        client.put("filler", vec![7; 40_000]).await.expect("the node answers");
         (cluster.nodes[0].status().await?.log.snapshot_index > 0).then_some(())
     })
     .await;
-    client.put("key", "new").await.unwrap();
+    client.put("key", "new").await.expect("the node answers");
     cluster.nodes[0].wait_for_value("key", b"new").await;
     cluster
 }
@@ -267,13 +269,13 @@ async fn a_node_without_a_cluster_lists_no_members_instead_of_an_empty_list() {
 
 /// Checks each way in which an operator examines a member, as `root`.
 async fn assert_status_works(cluster: &Cluster, node: &Node, root: &[&str]) {
-    let grpc = log_in(&go_client(node).await, "root", "root's").await.unwrap();
+    let grpc = log_in(&go_client(node).await, "root", "root's").await.expect("the node answers");
     let status: StatusResponse =
-        grpc.call("etcdserverpb.Maintenance/Status", StatusRequest {}).await.unwrap();
-    assert_ne!(status.header.unwrap().member_id, 0);
+        grpc.call("etcdserverpb.Maintenance/Status", StatusRequest {}).await.expect("the node answers");
+    assert_ne!(status.header.expect("the node answers").member_id, 0);
     let list =
         grpc.call::<_, MemberListResponse>("etcdserverpb.Cluster/MemberList", MemberListRequest::default());
-    assert!(!list.await.unwrap().members.is_empty());
+    assert!(!list.await.expect("the node answers").members.is_empty());
     assert!(cluster.kvctl(&[root, &["status"]].concat()).await.out.contains(&node.name));
     assert!(cluster.kvctl(&[root, &["doctor"]].concat()).await.out.contains(&node.name));
     let metrics = "GET /metrics HTTP/1.1\r\nhost: node\r\nconnection: close\r\nauthorization: Basic cm9vdDpyb290J3M=\r\n\r\n";
@@ -287,7 +289,7 @@ async fn assert_status_works(cluster: &Cluster, node: &Node, root: &[&str]) {
 async fn root_arguments(cluster: &Cluster) -> (Grpc, [String; 3]) {
     let (root, _) = enable_auth(&Grpc::connect(&cluster.nodes[0].client).await).await;
     let file = cluster.scratch().join("password");
-    std::fs::write(&file, "root's").unwrap();
+    std::fs::write(&file, "root's").expect("the test owns the directory");
     (
         root,
         ["--user=root".to_owned(), format!("--password-file={}", file.display()), "--timeout=5s".to_owned()],

@@ -198,33 +198,41 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
         Progress::Done
     }
 
+    /// Sends the headers. Returns `None` if a body follows.
+    fn begin_response(&mut self, response: Response<Outgoing>, out: &mut Output) -> Option<Progress> {
+        match response.extensions().get() {
+            // The `GOAWAY` comes first, so that the client does not repeat the call on this connection.
+            Some(CloseConnection::AfterResponse) => out.announce_close(),
+            Some(CloseConnection::Unprocessed) => {
+                self.end(response.headers());
+                return Some(Progress::Unprocessed);
+            }
+            None => {}
+        }
+        let is_last = self.omits_body || response.body().is_end_stream();
+        out.headers(self.id, Some(response.status()), response.headers(), is_last);
+        if is_last {
+            return Some(self.end(response.headers()));
+        }
+        if let Outgoing::Stream(_) = response.body() {
+            // A streaming response has its own memory reservation.
+            self.memory.resize(0);
+        }
+        self.state = State::Sending(response.into_body(), Bytes::new());
+        None
+    }
+
     fn respond(&mut self, out: &mut Output, windows: &mut Windows) -> Progress {
-        let mut context = Context::from_waker(&self.waker);
         loop {
+            let mut context = Context::from_waker(&self.waker);
             match &mut self.state {
                 State::Running(handler) => {
                     let Poll::Ready(response) = handler.as_mut().poll(&mut context) else {
                         return Progress::Pending;
                     };
-                    match response.extensions().get() {
-                        // The `GOAWAY` comes first, so that the client does not repeat the call on this connection.
-                        Some(CloseConnection::AfterResponse) => out.announce_close(),
-                        Some(CloseConnection::Unprocessed) => {
-                            self.end(response.headers());
-                            return Progress::Unprocessed;
-                        }
-                        None => {}
+                    if let Some(progress) = self.begin_response(response, out) {
+                        return progress;
                     }
-                    let is_last = self.omits_body || response.body().is_end_stream();
-                    out.headers(self.id, Some(response.status()), response.headers(), is_last);
-                    if is_last {
-                        return self.end(response.headers());
-                    }
-                    if let Outgoing::Stream(_) = response.body() {
-                        // A streaming response has its own memory reservation.
-                        self.memory.resize(0);
-                    }
-                    self.state = State::Sending(response.into_body(), Bytes::new());
                 }
                 State::Sending(_, data) if !data.is_empty() => {
                     let Ok(stream_window @ 1..) = usize::try_from(windows.initial + self.credit) else {
