@@ -101,7 +101,7 @@ pub(crate) struct Feed {
 
 const CACHE_CAPACITY: usize = 16;
 
-/// [`Events`] in wire format, shared by all watches with the same query. They cover only complete revisions.
+/// [`Events`] as gRPC responses, shared by all watches with the same query. They cover only complete revisions.
 #[derive(Clone, Debug)]
 pub(crate) struct Encoded {
     pub(crate) bytes: Bytes,

@@ -1,8 +1,9 @@
 //! Serves watches. One stream can contain many watches. A single task serves the whole stream so that responses never
 //! interleave, because etcd clients lose changes if another response arrives between the fragments of a revision.
 //!
-//! Invariant (whole revisions): all changes of one revision are in one response, unless the client
-//! accepts fragments, which split a revision over several responses.
+//! Invariant (one revision): a response holds the changes of one revision, and its header names that revision. It holds
+//! all of them, unless the client accepts fragments. Many clients resume after the header's revision, and some look only
+//! at a response's first event.
 //!
 //! Invariant (true progress): clients resume after the revision in a progress report, so a revision is reported only
 //! once all changes up to it were sent. The reported revision is never lower than a watch's start revision, or than the
@@ -60,9 +61,6 @@ struct Stream {
     /// The ids of the watches that have changes to read.
     inbox: Arc<Inbox>,
     open: OpenWatches,
-    /// The newest revision that the stream has read. The notifier (the task that wakes watches) may still be at an
-    /// older revision.
-    revision: u64,
     /// The amount of response memory that must be available before the stream reads more changes.
     needed_bytes: usize,
 }
@@ -90,14 +88,8 @@ pub(crate) async fn serve(
     sender: ResponseSender,
 ) -> Result<(), Status> {
     let interval = api.service.parts().config.watch_progress_interval;
-    let mut stream = Stream {
-        api,
-        sender,
-        inbox: Arc::default(),
-        open: OpenWatches::default(),
-        revision: 0,
-        needed_bytes: 0,
-    };
+    let mut stream =
+        Stream { api, sender, inbox: Arc::default(), open: OpenWatches::default(), needed_bytes: 0 };
     let (mut waiting, mut requests_ended, mut progress_timer) = (Batch::new(), false, pin!(sleep(interval)));
     let mut catching_up: Option<Pin<Box<dyn Future<Output = Option<Batch>> + Send>>> = None;
     loop {
@@ -189,10 +181,9 @@ impl Stream {
 
     /// Handles requests in order. A new watch is registered at the revision reported in its response.
     async fn handle(&mut self, mut batch: Batch) {
-        let Self { api, sender, inbox, open, revision, .. } = self;
+        let Self { api, sender, inbox, open, .. } = self;
         let _permit = api.service.permit(&api.client, Work::Watch).await;
         let mut handle = |feed: &Feed| {
-            *revision = feed.revision();
             let responses = batch.drain(..).filter_map(|(request, _)| open.handle(api, inbox, feed, request));
             responses.for_each(|response| sender.send(&response));
         };
@@ -202,15 +193,14 @@ impl Stream {
     }
 
     /// Reads the next changes of each watch. Returns `None` if the node has no state to read.
-    async fn read(&mut self, batch: &mut [Box<Watcher>]) -> Option<Vec<ReadOutcome>> {
-        let (Api { service, client, user, .. }, sender) = (&*self.api, &self.sender);
+    async fn read(&self, batch: &mut [Box<Watcher>]) -> Option<Vec<ReadOutcome>> {
+        let Api { service, client, .. } = &*self.api;
         let _permit = service.permit(client, Work::Watch).await;
         if batch.len() == MAX_WATCH_READS_PER_TURN {
             yield_now().await;
         }
-        let mut read = |batch: &mut [Box<Watcher>], feed: &Feed| {
-            self.revision = self.revision.max(feed.revision());
-            batch.iter_mut().map(|watcher| watcher.read(feed, *user, sender)).collect()
+        let read = |batch: &mut [Box<Watcher>], feed: &Feed| {
+            batch.iter_mut().map(|watcher| watcher.read(feed, &self.api, &self.sender)).collect()
         };
         if let Some(feed) = &*service.watches().pause().await
             && batch.iter().all(|watcher| watcher.can_read(feed))
@@ -237,8 +227,7 @@ impl Stream {
         if self.api.is_logged_out(&self.api.service.access()) {
             return Err(errors::login_ended());
         }
-        let header = self.header(self.revision);
-        let mut responses = Responses::new(header, outcomes.iter().filter_map(ReadOutcome::encoded));
+        let mut responses = Responses::new(outcomes.iter().filter_map(ReadOutcome::encoded));
         let mut oversized = Vec::new();
         for (watcher, outcome) in batch.into_iter().zip(outcomes) {
             self.send(watcher, outcome, &mut responses, &mut oversized)?;
@@ -247,10 +236,12 @@ impl Stream {
         // Send oversized revisions last. Sending them waits for the client, and the other watches' changes should not
         // stay in memory during that wait.
         for (mut watcher, oversized) in oversized {
-            let response = WatchResponse { header, watch_id: watcher.id, ..Default::default() };
+            let revision = oversized.query.revision;
+            let response =
+                WatchResponse { header: self.header(revision), watch_id: watcher.id, ..Default::default() };
             let (api, sender, fragments) = (&self.api, &self.sender, watcher.accepts_fragments);
             if unless_too_large(&oversized.copy, oversized.send(api, sender, response, fragments)).await? {
-                watcher.mark_sent(watcher.position() - 1);
+                watcher.mark_sent(revision);
             }
             self.open.watchers.insert(watcher.id, watcher);
         }
@@ -271,11 +262,9 @@ impl Stream {
             || WatchResponse { header: self.header(0), watch_id, canceled: true, ..Default::default() };
         match outcome {
             ReadOutcome::Changes(records) => {
-                let events = events::decode_before(&records, watcher.position())?;
-                if let Some(last) = events.last() {
-                    watcher.mark_sent(events::revision(last));
-                    let header = self.header(self.revision);
-                    self.sender.send(&WatchResponse { header, watch_id, events, ..Default::default() });
+                for (revision, response) in events::responses(&self.api, &records, watcher.position())? {
+                    watcher.mark_sent(revision);
+                    self.sender.send(&WatchResponse { watch_id, ..response });
                 }
             }
             ReadOutcome::Encoded(_, None) => {}

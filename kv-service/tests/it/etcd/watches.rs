@@ -1,5 +1,6 @@
 //! Tests watches of etcd clients.
 
+use futures_util::future::join_all;
 use kv_client::etcd::etcdserverpb::request_op::Request;
 use kv_client::etcd::etcdserverpb::watch_create_request::FilterType;
 use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
@@ -127,7 +128,8 @@ async fn a_watch_can_start_at_any_revision() {
     };
     send(&stream, at(first));
     assert!(stream.expect().await.created);
-    assert_eq!(values(&stream.expect().await), ["1", "2"]);
+    assert_eq!(values(&stream.expect().await), ["1"]);
+    assert_eq!(values(&stream.expect().await), ["2"]);
 
     send(&stream, at(first + 3));
     assert!(stream.expect().await.created);
@@ -150,11 +152,40 @@ async fn a_watch_can_start_at_any_revision() {
     assert!(canceled.canceled && canceled.compact_revision == first + 2, "{canceled:?}");
     send(&stream, at(canceled.compact_revision));
     assert!(stream.expect().await.created);
-    assert_eq!(
-        values(&stream.expect().await),
-        ["3", "4"],
-        "the watch continues at the revision in the response"
-    );
+    assert_eq!(values(&stream.expect().await), ["3"], "the watch continues at the revision in the response");
+    assert_eq!(values(&stream.expect().await), ["4"]);
+}
+
+#[tokio::test]
+async fn each_response_holds_one_revision_and_names_it_in_its_header() {
+    let (_cluster, grpc) = start_single_node(&[]).await;
+    let mut live = open(&grpc).await;
+    add(&mut live, create("k", "l")).await;
+    // Small revisions that share a batch, and one that exceeds a read of the history.
+    join_all((0..100).map(|_| put(&grpc, "k", ""))).await;
+    let operation = |number| RequestOp {
+        request: Some(Request::RequestPut(put_request(&format!("k{number}"), [0; 40_000]))),
+    };
+    let request = TxnRequest { success: (0..5).map(operation).collect(), ..TxnRequest::default() };
+    grpc.call::<_, TxnResponse>("etcdserverpb.KV/Txn", request).await.unwrap();
+    let last = put(&grpc, "k", "").await;
+    put(&grpc, "unwatched", "").await;
+
+    let mut streams = vec![live];
+    for fragment in [false, true] {
+        let mut stream = open(&grpc).await;
+        add(&mut stream, WatchCreateRequest { start_revision: 2, fragment, ..create("k", "l") }).await;
+        streams.push(stream);
+    }
+    for mut stream in streams {
+        let mut revision = 2;
+        while revision <= last {
+            let response = stream.expect().await;
+            assert_eq!(response.header.unwrap().revision, revision);
+            assert!(response.events.iter().all(|event| event.kv.as_ref().unwrap().mod_revision == revision));
+            revision += i64::from(!response.fragment);
+        }
+    }
 }
 
 #[tokio::test]

@@ -98,6 +98,21 @@ async fn a_watch_takes_requests_and_pings_while_it_delivers_events() {
 }
 
 #[tokio::test]
+async fn a_json_watch_gets_one_revision_per_response() {
+    let (cluster, grpc) = start_single_node(&[]).await;
+    for bytes in [3, 3, 900_000, 3] {
+        put(&grpc, "a", vec![0; bytes]).await;
+    }
+    let mut socket = Socket::open(&cluster.nodes[0].client, "watch").await;
+    socket.call(&json!({ "create_request": { "key": "YQ==", "start_revision": 2 } })).await;
+    for revision in ["2", "3", "4", "5"] {
+        let response = socket.receive().await;
+        assert_eq!(response["result"]["header"]["revision"], revision);
+        assert_eq!(response["result"]["events"].as_array().unwrap().len(), 1);
+    }
+}
+
+#[tokio::test]
 async fn each_renewal_gets_its_own_message() {
     let (cluster, grpc) = start_single_node(&[]).await;
     let request = json!({ "ID": lease(&grpc).await });

@@ -5,12 +5,12 @@ use kv_client::command::{ChangeRecord, ChangeRecords, KeyValue};
 use kv_client::etcd::etcdserverpb::{ResponseHeader, WatchResponse};
 use kv_client::etcd::mvccpb::event::EventType;
 use kv_client::etcd::mvccpb::{self, Event};
-use prost::Message;
 use prost::encoding::int64;
 
 use crate::server::etcd::kv::key_value;
+use crate::server::rpc::Api;
 use crate::server::rpc::call::unexpected;
-use crate::server::rpc::framing::{PREFIX_BYTES, prefix};
+use crate::server::rpc::framing::{Encoding, PREFIX_BYTES, prefix};
 use crate::server::rpc::responses::ResponseSender;
 use crate::server::rpc::status::Status;
 use crate::store::Encoded;
@@ -18,27 +18,26 @@ use crate::store::Encoded;
 /// Protobuf field number of `WatchResponse.watch_id`.
 const WATCH_ID: u32 = 2;
 
-/// A batch of gRPC responses for one stream's watches. They share a header and are written together.
+/// A batch of gRPC responses for one stream's watches, which are written together.
 pub(super) struct Responses {
-    header: Vec<u8>,
     bytes: Vec<u8>,
 }
 
 impl Responses {
-    /// Allocates space for one response per item in `events`.
-    pub(super) fn new<'a>(header: Option<ResponseHeader>, events: impl Iterator<Item = &'a [u8]>) -> Self {
-        let header = WatchResponse { header, ..Default::default() }.encode_to_vec();
-        let overhead = PREFIX_BYTES + header.len() + int64::encoded_len(WATCH_ID, &-1);
-        Self { bytes: Vec::with_capacity(events.map(|events| overhead + events.len()).sum()), header }
+    /// Allocates space for the responses from [`encode`], with one watch id each.
+    pub(super) fn new<'a>(encoded: impl Iterator<Item = &'a [u8]>) -> Self {
+        let id_bytes = int64::encoded_len(WATCH_ID, &-1);
+        let length = encoded.flat_map(messages).map(|message| PREFIX_BYTES + message.len() + id_bytes).sum();
+        Self { bytes: Vec::with_capacity(length) }
     }
 
-    /// Adds a response with events from [`encode`].
-    pub(super) fn add(&mut self, watch_id: i64, events: &[u8]) {
-        let length = self.header.len() + int64::encoded_len(WATCH_ID, &watch_id) + events.len();
-        self.bytes.extend_from_slice(&prefix(length));
-        self.bytes.extend_from_slice(&self.header);
-        int64::encode(WATCH_ID, &watch_id, &mut self.bytes);
-        self.bytes.extend_from_slice(events);
+    /// Adds the responses from [`encode`] for one watch.
+    pub(super) fn add(&mut self, watch_id: i64, encoded: &[u8]) {
+        for message in messages(encoded) {
+            self.bytes.extend_from_slice(&prefix(message.len() + int64::encoded_len(WATCH_ID, &watch_id)));
+            self.bytes.extend_from_slice(message);
+            int64::encode(WATCH_ID, &watch_id, &mut self.bytes);
+        }
     }
 
     pub(super) fn send(self, sender: &ResponseSender) {
@@ -69,13 +68,44 @@ pub(super) fn decode_before(records: &Bytes, next: u64) -> Result<Vec<Event>, St
     Ok(events)
 }
 
-/// Encodes the events before revision `next` as the `events` field of a gRPC response.
-pub(super) fn encode(records: &Bytes, next: u64) -> Result<Encoded, Status> {
-    let events = decode_before(records, next)?;
-    let last = events.last().map(revision);
-    Ok(Encoded { bytes: WatchResponse { events, ..Default::default() }.encode_to_vec().into(), last, next })
+/// Returns one response for each revision before `next`, with that revision in its header and without a watch id.
+pub(super) fn responses(
+    api: &Api,
+    records: &Bytes,
+    next: u64,
+) -> Result<impl Iterator<Item = (u64, WatchResponse)>, Status> {
+    let mut events = decode_before(records, next)?.into_iter().peekable();
+    let header = super::header(api, 0);
+    Ok(std::iter::from_fn(move || {
+        let first = revision(events.peek()?);
+        let events = std::iter::from_fn(|| events.next_if(|event| revision(event) == first)).collect();
+        let header = Some(ResponseHeader { revision: first.cast_signed(), ..header });
+        Some((first, WatchResponse { header, events, ..Default::default() }))
+    }))
 }
 
-pub(crate) fn revision(event: &Event) -> u64 {
+/// Encodes the [`responses`] as gRPC messages.
+pub(super) fn encode(api: &Api, records: &Bytes, next: u64) -> Result<Encoded, Status> {
+    let mut bytes = Vec::with_capacity(records.len());
+    let mut last = None;
+    for (revision, response) in responses(api, records, next)? {
+        Encoding::Grpc.write(&response, &mut bytes);
+        last = Some(revision);
+    }
+    bytes.shrink_to_fit();
+    Ok(Encoded { bytes: bytes.into(), last, next })
+}
+
+/// Splits the result of [`encode`] into its messages, without their prefixes.
+fn messages(mut encoded: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let (&[_compressed, length @ ..], rest) = encoded.split_first_chunk::<PREFIX_BYTES>()?;
+        let (message, rest) = rest.split_at(u32::from_be_bytes(length) as usize);
+        encoded = rest;
+        Some(message)
+    })
+}
+
+fn revision(event: &Event) -> u64 {
     event.kv.as_ref().map_or(0, |pair| pair.mod_revision.cast_unsigned())
 }

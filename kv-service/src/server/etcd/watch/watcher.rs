@@ -4,7 +4,7 @@ use std::mem;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_client::command::{AccessError, Limits, UserId};
+use kv_client::command::{AccessError, Limits};
 use kv_client::etcd::etcdserverpb::WatchCreateRequest;
 use kv_client::etcd::etcdserverpb::watch_create_request::FilterType;
 use kv_client::protocol::WatchQuery;
@@ -47,7 +47,7 @@ pub(super) enum ReadOutcome {
     /// Change records. Only the complete revisions before the watch's new position are sent; the rest is read again
     /// later.
     Changes(Bytes),
-    /// Events already encoded for gRPC, and the revision of the last one.
+    /// Responses already encoded for gRPC, and the revision of the last one.
     Encoded(Bytes, Option<u64>),
     /// The read must wait until the client's memory budget admits this many bytes.
     Blocked(usize),
@@ -132,15 +132,15 @@ impl Watcher {
 
     /// Reads the next changes, and registers for later ones. The notifier must be paused, so that no change is missed
     /// between the two steps.
-    pub(super) fn read(&mut self, feed: &Feed, user: UserId, sender: &ResponseSender) -> ReadOutcome {
-        let outcome = self.advance(feed, user, sender);
+    pub(super) fn read(&mut self, feed: &Feed, api: &Api, sender: &ResponseSender) -> ReadOutcome {
+        let outcome = self.advance(feed, api, sender);
         self.rearm();
         outcome
     }
 
-    fn advance(&mut self, feed: &Feed, user: UserId, sender: &ResponseSender) -> ReadOutcome {
+    fn advance(&mut self, feed: &Feed, api: &Api, sender: &ResponseSender) -> ReadOutcome {
         let backpressure = sender.backpressure();
-        if let Err(error) = feed.may_watch(user, &self.query) {
+        if let Err(error) = feed.may_watch(api.user, &self.query) {
             return ReadOutcome::Denied(error);
         }
         if !backpressure.is_ready() {
@@ -169,7 +169,7 @@ impl Watcher {
             return ReadOutcome::Blocked(records.len());
         }
         let records = backpressure.count(records);
-        if let Some(Ok(encoded)) = can_share.then(|| events::encode(&records, next)) {
+        if let Some(Ok(encoded)) = can_share.then(|| events::encode(api, &records, next)) {
             drop(records);
             feed.cache_events(&self.query, &encoded);
             return self.accept_encoded(&encoded, backpressure);
