@@ -169,7 +169,7 @@ impl Feed {
 
     /// Whether the user may read the watched keys.
     pub(crate) fn may_watch(&self, user: UserId, query: &WatchQuery) -> Result<(), AccessError> {
-        self.access.rights(user)?.read(Selection::Range(KeyRange { start: &query.start, end: &query.end }))
+        self.access.may_watch(user, query)
     }
 
     /// See [`Store::changes`]. A history-only feed returns `None` for queries that start before
@@ -204,6 +204,13 @@ impl Feed {
             events.visited += 1;
         }
         Some(Events { next: query.revision.max(self.revision() + 1), visited: 0, ..events })
+    }
+}
+
+impl Access {
+    /// Whether the user may read the watched keys.
+    pub(crate) fn may_watch(&self, user: UserId, query: &WatchQuery) -> Result<(), AccessError> {
+        self.rights(user)?.read(Selection::Range(KeyRange { start: &query.start, end: &query.end }))
     }
 }
 

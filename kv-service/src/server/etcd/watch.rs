@@ -158,11 +158,11 @@ pub(crate) async fn refuse_token(
     timeout(RESTRICTED_CONNECTION_TIMEOUT, refuse).await.unwrap_or_else(|_| Err(errors::login_ended()))
 }
 
-/// Waits until the node can handle `batch`. One linearizable read ensures that all watches created by the batch start
-/// after every acknowledged write. Without a leader, they start after the locally applied changes, as in etcd.
+/// Waits until the node can handle `batch`. One linearizable read serves all watches of the batch that
+/// [need one](needs_catch_up). Without a leader, they start after the locally applied changes, as in etcd.
 async fn catch_up_for(api: Arc<Api>, sender: ResponseSender, batch: Batch) -> Batch {
     sender.ready(0).await;
-    if batch.iter().any(|(request, _)| matches!(request, RequestUnion::CreateRequest(_))) {
+    if batch.iter().any(|(request, _)| needs_catch_up(&api, request)) {
         let mut call = Call::with_default_timeout(&api);
         while call.catch_up().await.is_err()
             && Instant::now() < call.deadline
@@ -172,6 +172,13 @@ async fn catch_up_for(api: Arc<Api>, sender: ResponseSender, batch: Batch) -> Ba
         }
     }
     batch
+}
+
+/// A watch without a start revision must start after every acknowledged write, and a denial is final, so both need the
+/// leader's state. Any other watch starts at once: each delivery checks its permission again.
+fn needs_catch_up(api: &Api, request: &RequestUnion) -> bool {
+    let RequestUnion::CreateRequest(request) = request else { return false };
+    request.start_revision == 0 || api.service.access().may_watch(api.user, &watcher::query(request)).is_err()
 }
 
 impl Stream {

@@ -10,10 +10,11 @@ use kv_client::etcd::etcdserverpb::{
     WatchResponse,
 };
 use kv_client::etcd::mvccpb::event::EventType;
+use rustix::process::Signal;
 
 use super::client::Stream;
 use super::store::{delete, put, put_request};
-use super::{Grpc, eventually, start, start_single_node};
+use super::{Cluster, Grpc, eventually, start, start_single_node};
 
 pub(super) type RawWatchStream = Stream<WatchRequest, WatchResponse>;
 
@@ -186,6 +187,20 @@ async fn each_response_holds_one_revision_and_names_it_in_its_header() {
             revision += i64::from(!response.fragment);
         }
     }
+}
+
+#[tokio::test]
+async fn a_watch_with_a_start_revision_does_not_wait_for_the_leader() {
+    let mut cluster = Cluster::plan(2, &[]);
+    cluster.nodes[0].start();
+    // This follower would wait for its leader longer than the test waits for a response.
+    cluster.nodes[1].start_with(&["--election-timeout=60s", "--request-timeout=60s"]);
+    cluster.settle().await;
+    let grpc = Grpc::connect(&cluster.nodes[1].client).await;
+    let revision = put(&grpc, "key", "value").await;
+    watch_from(&grpc, "key", 0).await;
+    cluster.nodes[0].signal(Signal::STOP);
+    assert_eq!(values(&watch_from(&grpc, "key", revision).await.expect().await), ["value"]);
 }
 
 #[tokio::test]

@@ -208,7 +208,7 @@ impl Watcher {
     }
 }
 
-fn query(request: &WatchCreateRequest) -> WatchQuery {
+pub(super) fn query(request: &WatchCreateRequest) -> WatchQuery {
     let (start, end) = (request.key.to_vec(), kv::range_end_bound(&request.range_end).to_vec());
     let keys = match request.range_end.is_empty() {
         true => WatchQuery::key(if start.is_empty() { &[0] } else { &start }),
