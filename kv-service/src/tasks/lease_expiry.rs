@@ -10,9 +10,10 @@ mod unapplied;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use kv_client::command::{AccessError, Command, UserId};
 use raft_core::block::Block;
-use raft_core::error::ReadError;
+use raft_core::error::{ProposeError, ReadError};
 use raft_core::node::{Consistency, NodeHandle};
 use raft_core::types::Term;
 use tokio::time::{Instant, sleep};
@@ -131,7 +132,7 @@ impl LeaseTimes {
             };
             if !fits_in_memory && parts::shrink(&node, &clock, term, &command).await.is_none() {
                 sleep(TICK).await;
-            } else if let Err(error) = clock.propose(&node, term, &command).await {
+            } else if let Err(error) = propose(&node, &clock, term, &command).await {
                 tracing::debug!(%error, "cannot expire leases yet; retrying");
                 sleep(TICK).await;
             } else if matches!(&command, Command::SetDeadlines { deadlines, .. } if deadlines.len() == tracker::MAX_DEADLINES_PER_ENTRY)
@@ -140,6 +141,24 @@ impl LeaseTimes {
             }
         }
     }
+}
+
+/// Proposes a command of the tracker. Each expiry gets its own entry, and so its own revision, because a watch cannot split
+/// a revision and gRPC clients limit the size of a message. The entries of a batch still share one commit.
+async fn propose(
+    node: &NodeHandle<Store>,
+    clock: &ClusterClock,
+    term: Term,
+    command: &Command<'static>,
+) -> Result<(), ProposeError> {
+    let Command::ExpireLeases { leases, .. } = command else {
+        return clock.propose(node, term, command).await.map(drop);
+    };
+    let expiry = |lease: &(u64, u64)| Command::ExpireLeases { term: term.0, leases: vec![*lease] };
+    let expiries: Vec<_> = leases.iter().map(expiry).collect();
+    // The tracker releases the waiting renewals at its next call, so every proposal must have ended by then.
+    let results = join_all(expiries.iter().map(|expiry| clock.propose(node, term, expiry))).await;
+    results.into_iter().try_for_each(|result| result.map(drop))
 }
 
 /// Waits until everything committed so far is applied. A slow apply also delays renewals, so in that case this waits

@@ -43,7 +43,7 @@ use raft_core::types::Term;
 
 use crate::store::{Lease, Store};
 
-const MAX_EXPIRIES_PER_ENTRY: usize = 256;
+const MAX_EXPIRIES_PER_BATCH: usize = 256;
 
 /// The maximum number of deadlines per log entry, small enough for the node's event loop to apply the entry inline.
 pub(super) const MAX_DEADLINES_PER_ENTRY: usize = 512;
@@ -253,7 +253,7 @@ impl ExpiryTracker {
                 }
                 tracked => expired.extend(tracked),
             }
-            if expired.len() == MAX_EXPIRIES_PER_ENTRY {
+            if expired.len() == MAX_EXPIRIES_PER_BATCH {
                 break;
             }
         }

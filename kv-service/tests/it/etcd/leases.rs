@@ -1,14 +1,17 @@
 //! Tests leases of etcd clients.
 
+use futures_util::future::join_all;
+use kv_client::etcd::etcdserverpb::watch_create_request::FilterType;
 use kv_client::etcd::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest,
-    LeaseTimeToLiveResponse, PutRequest, PutResponse,
+    LeaseTimeToLiveResponse, PutRequest, PutResponse, WatchCreateRequest,
 };
 
 use super::client::Stream;
 use super::store::{put_request, range, range_request};
-use super::{Grpc, eventually, grpc_error, start};
+use super::watches::{add, create, open};
+use super::{Grpc, eventually, grpc_error, start, start_single_node};
 
 pub(super) type KeepAliveStream = Stream<LeaseKeepAliveRequest, LeaseKeepAliveResponse>;
 
@@ -89,4 +92,27 @@ async fn timed_a_lease_lives_as_long_as_it_is_renewed() {
         (range(&grpc, range_request("c", "")).await.unwrap().count == 0).then_some(())
     })
     .await;
+}
+
+#[tokio::test]
+async fn leases_that_expire_together_get_one_revision_each() {
+    const LEASES: i64 = 50;
+    let (_cluster, grpc) = start_single_node(&[]).await;
+    let mut watch = open(&grpc).await;
+    let deletions = vec![FilterType::Noput.into()];
+    add(&mut watch, WatchCreateRequest { filters: deletions, ..create("k", "l") }).await;
+    join_all((1..=LEASES).map(async |id| {
+        let grant = LeaseGrantRequest { id, ttl: 5 };
+        grpc.call::<_, LeaseGrantResponse>("etcdserverpb.Lease/LeaseGrant", grant).await.unwrap();
+        for key in ["a", "b"] {
+            let put = PutRequest { lease: id, ..put_request(&format!("k/{id}/{key}"), "") };
+            grpc.call::<_, PutResponse>("etcdserverpb.KV/Put", put).await.unwrap();
+        }
+    }))
+    .await;
+    for _ in 0..LEASES {
+        let events = watch.expect().await.events;
+        let leases: Vec<_> = events.iter().map(|event| event.prev_kv.as_ref().unwrap().lease).collect();
+        assert_eq!(leases, [leases[0]; 2]);
+    }
 }
