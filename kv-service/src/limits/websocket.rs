@@ -3,8 +3,5 @@
 /// How much the node reads from a WebSocket at once.
 pub(crate) const WEBSOCKET_READ_BUFFER_BYTES: usize = 4 << 10;
 
-/// A longer response is sent in several frames, because the write buffer holds a copy of each frame and never shrinks.
-pub(crate) const MAX_WEBSOCKET_FRAGMENT_BYTES: usize = 16 << 10;
-
-/// Holds one frame, and the pongs that the client has not read.
-pub(crate) const MAX_WEBSOCKET_WRITE_BUFFER_BYTES: usize = 2 * MAX_WEBSOCKET_FRAGMENT_BYTES;
+/// Holds the pongs that the client has not read.
+pub(crate) const MAX_WEBSOCKET_WRITE_BUFFER_BYTES: usize = 16 << 10;

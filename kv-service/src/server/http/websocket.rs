@@ -7,7 +7,9 @@ mod socket;
 
 use std::sync::Arc;
 
-use hyper::header::{AUTHORIZATION, COOKIE, HeaderMap, HeaderName, HeaderValue, SEC_WEBSOCKET_PROTOCOL};
+use hyper::header::{
+    AUTHORIZATION, COOKIE, HeaderMap, HeaderName, HeaderValue, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION,
+};
 use hyper::upgrade::OnUpgrade;
 use hyper::{Method, Request, Response, StatusCode};
 use tokio::sync::mpsc;
@@ -41,12 +43,13 @@ pub(super) fn accept(
     let mut request = request.map(drop);
     let connection = hyper::upgrade::on(&mut request);
     let Ok(mut response) = create_response_with_body(&request, || Outgoing::Text("".into())) else {
-        return text(
-            StatusCode::BAD_REQUEST,
-            "the request is not a valid handshake for WebSocket version 13\n",
-        );
+        let reason = "the request is not a valid handshake for WebSocket version 13\n";
+        let mut response = text(StatusCode::BAD_REQUEST, reason);
+        // `[RFC 6455 §4.4]`
+        response.headers_mut().insert(SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"));
+        return response;
     };
-    if list(request.headers(), &SEC_WEBSOCKET_PROTOCOL, ',').next() == Some(BEARER) {
+    if announces_token(request.headers()) {
         response.headers_mut().insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(BEARER));
     }
     if login::token(request.headers()).is_none()
@@ -59,11 +62,17 @@ pub(super) fn accept(
     response
 }
 
-/// Finds the token in the cookie `token`, or else among the subprotocols. etcd 3.4.9 clients omit [`BEARER`].
+fn announces_token(headers: &HeaderMap) -> bool {
+    list(headers, &SEC_WEBSOCKET_PROTOCOL, ',').next() == Some(BEARER)
+}
+
+/// Finds the token among the subprotocols or in the cookie `token`. An announced token comes first, because the cookie may
+/// belong to another site on the same host. etcd 3.4.9 clients omit [`BEARER`].
 fn browser_token(headers: &HeaderMap) -> Option<HeaderValue> {
     let cookie = list(headers, &COOKIE, ';').find_map(|cookie| cookie.strip_prefix("token="));
     let protocol = list(headers, &SEC_WEBSOCKET_PROTOCOL, ',').find(|protocol| *protocol != BEARER);
-    cookie.or(protocol)?.parse().ok()
+    let token = if announces_token(headers) { protocol.or(cookie) } else { cookie.or(protocol) };
+    token?.parse().ok()
 }
 
 /// The items of a header that holds a list.

@@ -4,7 +4,7 @@ use futures_util::{SinkExt, StreamExt};
 use hyper::header::HeaderValue;
 use kv_client::TcpConnector;
 use serde_json::{Value, json};
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
@@ -19,6 +19,7 @@ use super::queues::lock;
 use super::store::{put, range, range_request};
 use super::{eventually, start_single_node};
 use crate::cluster::{Cluster, WAIT_TIMEOUT};
+use crate::http::exchange;
 use crate::listeners::enable_auth_via_http;
 use crate::metrics::scrape;
 
@@ -56,6 +57,20 @@ impl Socket {
         let Message::Text(text) = self.next().await else { panic!("the message is not text") };
         assert!(!text.ends_with('\n'));
         serde_json::from_str(&text).expect("one JSON object")
+    }
+
+    /// Like `receive`, but reads one frame from the socket. tungstenite must hold no unread bytes.
+    async fn receive_frame(&mut self) -> Value {
+        let stream = self.0.get_mut();
+        assert_eq!(stream.read_u8().await.expect("a frame"), 0x81, "a final text frame");
+        let length = match stream.read_u8().await.expect("a frame") {
+            126 => stream.read_u16().await.expect("a frame").into(),
+            127 => stream.read_u64().await.expect("a frame"),
+            length => length.into(),
+        };
+        let mut payload = vec![0; length as usize];
+        stream.read_exact(&mut payload).await.expect("a frame");
+        serde_json::from_slice(&payload).expect("one JSON object")
     }
 
     async fn call(&mut self, request: &Value) -> Value {
@@ -110,6 +125,39 @@ async fn a_json_watch_gets_one_revision_per_response() {
         assert_eq!(response["result"]["header"]["revision"], revision);
         assert_eq!(response["result"]["events"].as_array().unwrap().len(), 1);
     }
+}
+
+#[tokio::test]
+async fn a_message_of_any_size_is_one_frame() {
+    let (cluster, grpc) = start_single_node(&[]).await;
+    let address = &cluster.nodes[0].client;
+    let mut watch = Socket::open(address, "watch").await;
+    watch.call(&watch_request()).await;
+    for bytes in [30_000, 900_000] {
+        put(&grpc, "a", vec![0; bytes]).await;
+        assert_eq!(
+            watch.receive_frame().await["result"]["events"][0]["kv"]["value"],
+            "A".repeat(bytes / 3 * 4)
+        );
+    }
+    // A range of several pages is produced in parts.
+    put(&grpc, "a1", vec![0; 900_000]).await;
+    let mut read = Socket::open(address, "kv/range").await;
+    read.send(&json!({ "key": "YQ==", "range_end": "Yg==" })).await;
+    assert_eq!(read.receive_frame().await["count"], "2");
+    eventually("free memory", async || (client_memory(address).await < 100_000.0).then_some(())).await;
+}
+
+#[tokio::test]
+async fn a_handshake_for_another_version_learns_the_supported_one() {
+    let (cluster, _) = start_single_node(&[]).await;
+    let request = "GET /v3/watch HTTP/1.1\r\nhost: node\r\nconnection: upgrade, close\r\nupgrade: websocket\r\n\
+        sec-websocket-version: 8\r\nsec-websocket-key: c2l4dGVlbiBieXRlcyBvaw==\r\n\r\n";
+    let response = exchange(&TcpConnector, &cluster.nodes[0].client, request.as_bytes(), WAIT_TIMEOUT).await;
+    assert!(
+        response.starts_with("HTTP/1.1 400") && response.contains("sec-websocket-version: 13"),
+        "{response}"
+    );
 }
 
 #[tokio::test]
@@ -189,6 +237,10 @@ async fn the_token_comes_from_a_header_a_cookie_or_a_subprotocol() {
         assert_eq!(socket.receive().await["message"], "etcdserver: invalid auth token");
         assert_eq!(socket.close_code().await, CloseCode::Normal);
     }
+    let headers =
+        [("cookie", "token=of-another-site"), ("sec-websocket-protocol", &format!("Bearer, {token}"))];
+    let mut socket = Socket::try_open(address, "watch", &headers).await.unwrap();
+    assert_eq!(socket.call(&watch_request()).await["result"]["created"], true);
     let mut socket = Socket::open(address, "kv/put").await;
     assert_eq!(socket.receive().await["message"], "etcdserver: user name is empty");
 }

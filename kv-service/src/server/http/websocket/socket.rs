@@ -1,28 +1,27 @@
 //! Turns a WebSocket's messages into the request body of its call, and the response body into messages.
 
 use std::io::{self, ErrorKind};
+use std::mem;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use futures_util::{FutureExt, SinkExt, Stream, StreamExt, stream};
 use hyper::Response;
 use hyper::body::Body;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, Join, ReadBuf, ReadHalf, WriteHalf, join, split};
+use tokio::io::{AsyncRead, AsyncWriteExt, Join, ReadBuf, ReadHalf, WriteHalf, join, split};
 use tokio::sync::mpsc::Sender;
 use tokio::time::timeout;
 use tokio_tungstenite::WebSocketStream;
-use tokio_tungstenite::tungstenite::protocol::frame::Frame;
+use tokio_tungstenite::tungstenite::protocol::frame::FrameHeader;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{CloseCode, Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
-use crate::limits::websocket::{
-    MAX_WEBSOCKET_FRAGMENT_BYTES, MAX_WEBSOCKET_WRITE_BUFFER_BYTES, WEBSOCKET_READ_BUFFER_BYTES,
-};
+use crate::limits::websocket::{MAX_WEBSOCKET_WRITE_BUFFER_BYTES, WEBSOCKET_READ_BUFFER_BYTES};
 use crate::limits::{CLOSE_TIMEOUT, MAX_JSON_STREAM_MESSAGE_BYTES};
 use crate::server::close::close_gracefully;
 use crate::server::http::calls::Endpoint;
@@ -39,6 +38,9 @@ pub(super) struct Socket {
     endpoint: &'static Endpoint,
     /// The read buffer, which keeps the size of the longest message.
     buffer: Share,
+    /// The parts of the next frame that the call has produced so far.
+    parts: Vec<Bytes>,
+    parts_memory: Share,
     /// Whether the last frame that was sent left its message unfinished.
     is_inside_message: bool,
 }
@@ -66,7 +68,8 @@ impl Socket {
         let reader = ChargedReader { input, memory: api.client.memory.charge(purpose, 0) };
         let stream = WebSocketStream::from_raw_socket(join(reader, output), Role::Server, Some(config)).await;
         let buffer = api.client.memory.charge(Use::Open, 0);
-        Self { stream, api, endpoint, buffer, is_inside_message: false }
+        let parts_memory = api.client.memory.charge(Use::Encoding, 0);
+        Self { stream, api, endpoint, buffer, parts: Vec::new(), parts_memory, is_inside_message: false }
     }
 
     /// Runs the call until either side ends it. Returning drops the call, which cancels it.
@@ -91,7 +94,7 @@ impl Socket {
                 part = parts.next() => match part {
                     Some(Ok((data, ends_message))) => self.send(data, ends_message).await?,
                     Some(Err(Interrupted(_))) => return Ok(CloseCode::Error),
-                    None if self.is_inside_message => {
+                    None if self.is_inside_message || !self.parts.is_empty() => {
                         return self.send(Bytes::new(), true).await.map(|()| CloseCode::Normal);
                     }
                     None => return Ok(CloseCode::Normal),
@@ -129,17 +132,32 @@ impl Socket {
         Ok(false)
     }
 
-    async fn send(&mut self, mut data: Bytes, ends_message: bool) -> Result<(), Error> {
-        loop {
-            let fragment = data.split_to(data.len().min(MAX_WEBSOCKET_FRAGMENT_BYTES));
-            let kind = if self.is_inside_message { Data::Continue } else { Data::Text };
-            self.is_inside_message = !ends_message || !data.is_empty();
-            let frame = Frame::message(fragment, OpCode::Data(kind), !self.is_inside_message);
-            self.stream.send(Message::Frame(frame)).await?;
-            if data.is_empty() {
-                return Ok(());
-            }
+    /// Sends a message as one frame, because some clients parse each frame as a message. That means collecting its parts,
+    /// so a node without spare memory sends what it has as a fragment.
+    async fn send(&mut self, data: Bytes, ends_message: bool) -> Result<(), Error> {
+        let bytes = self.parts_memory.bytes() + data.len();
+        if !ends_message && self.api.client.memory.has_spare_memory() && self.parts_memory.try_resize(bytes) {
+            // The call produces its next part only when this one is dropped.
+            self.parts.push(Bytes::copy_from_slice(&data));
+            return Ok(());
         }
+        self.parts_memory.set_purpose(Use::Unread);
+        let kind = if self.is_inside_message { Data::Continue } else { Data::Text };
+        let header =
+            FrameHeader { is_final: ends_message, opcode: OpCode::Data(kind), ..FrameHeader::default() };
+        let mut head = Vec::new();
+        header.format(bytes as u64, &mut head)?;
+        self.is_inside_message = !ends_message;
+        // tungstenite would copy the frame into a buffer that never shrinks, so it writes only its own pongs.
+        self.stream.flush().await?;
+        let output = self.stream.get_mut().writer_mut();
+        let mut head = &head[..];
+        for part in mem::take(&mut self.parts).into_iter().chain([data]) {
+            output.write_all_buf(&mut Buf::chain(&mut head, part)).await?;
+        }
+        output.flush().await?;
+        self.parts_memory = self.api.client.memory.charge(Use::Encoding, 0);
+        Ok(())
     }
 
     /// Tells the client why the socket closes, if it still listens.
