@@ -1,7 +1,8 @@
 //! Keeps compacted changes until the *notifier*, the task that wakes watches, has matched them against the watches.
 //!
 //! A node can apply a change and compact it in the same batch. Without the backlog, the notifier could not tell which
-//! watches the change affects, so the compaction would also cancel watches on unrelated keys.
+//! watches the change affects, so the compaction would also cancel watches on unrelated keys. The notifier then takes
+//! each copy over, and keeps it briefly if a watch has yet to read it.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -26,8 +27,8 @@ pub(crate) struct Backlog {
 struct State {
     /// The first revision that the notifier has not fully processed, or `None` while it is idle.
     needed_from: Option<u64>,
-    /// The oldest copy comes first.
-    copies: VecDeque<Keys>,
+    /// Each copy, with the oldest watchable revision after its compaction. The oldest copy comes first.
+    copies: VecDeque<(Keys, u64)>,
 }
 
 impl Backlog {
@@ -70,14 +71,28 @@ impl Backlog {
         self.outdated.notified().await;
     }
 
-    /// Called after a compaction. Retains `before` if the compaction removed changes that the notifier still needs.
+    /// Called after a compaction. Retains `before` if the compaction removed changes while there are watches.
     pub(super) fn compacted(&self, before: Keys, after: &Keys) {
         let mut state = self.state();
-        let is_needed = |from| from < after.oldest_watchable() && from <= before.revision();
         let removed_changes = before.history_start() < after.history_start();
-        if removed_changes && state.needed_from.is_some_and(is_needed) && state.copies.len() < MAX_COPIES {
-            state.copies.push_back(before.clone_history());
+        if removed_changes && state.needed_from.is_some() && state.copies.len() < MAX_COPIES {
+            state.copies.push_back((before.clone_history(), after.oldest_watchable()));
         }
+    }
+
+    /// Returns the history of a copy that contains `revision`, as a variant of `feed`.
+    pub(crate) fn find(&self, feed: &Feed, revision: u64) -> Option<Feed> {
+        let state = self.state();
+        let contains = |keys: &&Keys| (keys.oldest_watchable()..=keys.revision()).contains(&revision);
+        state.copies.iter().map(|(keys, _)| keys).find(contains).map(|keys| feed.with_history(keys.clone()))
+    }
+
+    /// Removes the copies whose changes all lie before `next`. Returns each as a variant of `feed`, with the oldest
+    /// revision that was watchable after its compaction.
+    pub(crate) fn take_visited(&self, feed: &Feed, next: &Position) -> Vec<(Feed, u64)> {
+        let mut state = self.state();
+        let visited = state.copies.partition_point(|(keys, _)| keys.revision() < next.revision);
+        state.copies.drain(..visited).map(|(keys, oldest)| (feed.with_history(keys), oldest)).collect()
     }
 
     /// Reads up to 1,000 changes starting at `next`, and passes their keys and revisions to `visit`. Then advances
@@ -96,7 +111,9 @@ impl Backlog {
             if let Some(revision) = state.needed_from.filter(|from| *from > next.revision) {
                 *next = Position { revision, after: Vec::new() };
             }
-            state.copies.front().filter(|_| next.revision < feed.oldest_watchable()).cloned()
+            let mut unvisited =
+                state.copies.iter().map(|(keys, _)| keys).filter(|keys| keys.revision() >= next.revision);
+            unvisited.next().filter(|_| next.revision < feed.oldest_watchable()).cloned()
         };
         let (keys, mut changes) = (copy.as_ref().unwrap_or(&feed.keys), Vec::new());
         let first_lost = Some(next.revision).filter(|revision| *revision < keys.oldest_watchable());
@@ -105,11 +122,7 @@ impl Backlog {
             None => keys.visit_changes(next, |revision, key| changes.push((key, revision))),
         };
         visit(changes);
-        let mut state = self.state();
-        let finished = state.copies.partition_point(|copy| copy.revision() < next.revision);
-        let finished: Vec<_> = state.copies.drain(..finished).collect();
-        state.needed_from = Some(next.revision);
-        drop((state, finished));
+        self.state().needed_from = Some(next.revision);
         first_lost
     }
 }

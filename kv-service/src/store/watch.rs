@@ -116,6 +116,12 @@ impl Feed {
         self.keys.revision()
     }
 
+    /// Returns a feed for an earlier copy of the history.
+    pub(super) fn with_history(&self, keys: Keys) -> Self {
+        let (access, copies) = (Arc::clone(&self.access), Arc::clone(&self.copies));
+        Self { keys, has_keys: false, access, copies, freed: self.freed, cache: Arc::default() }
+    }
+
     /// Returns the feed's revision and freed-bytes counter, which a later feed can compare itself with in
     /// `has_few_changes_since`.
     pub(crate) fn mark(&self) -> (u64, u64) {

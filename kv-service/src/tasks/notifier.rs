@@ -10,7 +10,8 @@
 //! matched, cannot wake it. The watch must therefore read past them, to `Watch::quiet_from`, before it may wait.
 //!
 //! A waiting watch needs no history, and a woken watch resumes at the change that woke it. So a compaction cancels a
-//! watch only if it discards a change that the watch has yet to read, or if the watch is still catching up.
+//! watch only if it discards a change that the watch has yet to read, or if the watch is still catching up. Even then, a
+//! watch that was up to date a moment ago gets [`COMPACTION_GRACE`] to read the discarded changes from a copy.
 //!
 //! The notifier and the watches run on worker threads. They read a [`Feed`], which is a copy of the parts of the store
 //! that watches need, made by the consensus thread. On machines with few cores, the consensus thread does small amounts
@@ -43,6 +44,12 @@ use ranges::Ranges;
 /// The notifier goes idle after this much time without a watch.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long compacted changes stay in memory for a watch, and how recently that watch must have been up to date.
+const COMPACTION_GRACE: Duration = Duration::from_secs(1);
+
+/// The maximum number of compacted histories that are kept for watches.
+const MAX_RETAINED_HISTORIES: usize = 16;
+
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The maximum number of watches that the consensus thread matches itself.
@@ -72,6 +79,8 @@ struct State {
     watches: BTreeMap<u64, Watch>,
     by_key: BTreeMap<Vec<u8>, BTreeSet<u64>>,
     ranges: Ranges,
+    /// Compacted histories that a watch has yet to read, oldest first, each with the time at which it is dropped.
+    retained: VecDeque<(Feed, Instant)>,
 }
 
 /// What the notifier knows about a watch.
@@ -86,6 +95,8 @@ struct Watch {
     waits_from: Option<u64>,
     /// The revision of the change that last woke the watch, or its position if it has read further without waiting.
     woken_at: u64,
+    /// When a change last ended the watch's wait.
+    was_waiting_at: Option<Instant>,
 }
 
 /// The labels of the watches that have changes to read, oldest first. The watches of one stream share an inbox.
@@ -133,10 +144,11 @@ impl Inbox {
 impl Watch {
     /// Records that watched keys changed, most recently at revision `last`, and wakes the watch if needed.
     /// `first_from(r)` must return the revision of the first matching change at or after `r`.
-    fn on_change(&mut self, last: u64, first_from: impl FnOnce(u64) -> u64) {
+    fn on_change(&mut self, now: Instant, last: u64, first_from: impl FnOnce(u64) -> u64) {
         self.quiet_from = self.quiet_from.max(last + 1);
         if let Some(from) = self.waits_from.take_if(|from| *from <= last) {
             self.woken_at = first_from(from);
+            self.was_waiting_at = Some(now);
             self.inbox.push(self.label);
         }
     }
@@ -196,8 +208,11 @@ impl Notifier {
         self.0.count.fetch_add(1, Ordering::Relaxed);
         *last_id += 1;
         let (id, key) = (*last_id, query.single().map(<[u8]>::to_vec));
-        watches
-            .insert(id, Watch { inbox: Arc::clone(inbox), label, quiet_from, waits_from: None, woken_at: 0 });
+        let inbox = Arc::clone(inbox);
+        watches.insert(
+            id,
+            Watch { inbox, label, quiet_from, waits_from: None, woken_at: 0, was_waiting_at: None },
+        );
         match &key {
             Some(key) => _ = by_key.entry(key.clone()).or_default().insert(id),
             None => ranges.add(query.start.clone(), query.end.clone(), id, |id| watches.contains_key(&id)),
@@ -219,10 +234,12 @@ impl Notifier {
     async fn notify_until_idle(&self, node: &NodeHandle<Store>, workers: &Workers) -> Option<()> {
         let (mut last_active, mut processed, mut next_index) = (Instant::now(), None, LogIndex::ZERO);
         loop {
+            let has_retained = !self.state().retained.is_empty();
+            let max_wait = if has_retained { COMPACTION_GRACE } else { IDLE_TIMEOUT };
             let next = async {
                 tokio::select! {
                     biased;
-                    _ = timeout(IDLE_TIMEOUT, node.wait_applied(next_index)) => {}
+                    _ = timeout(max_wait, node.wait_applied(next_index)) => {}
                     () = self.0.backlog.outdated() => {}
                 }
                 let copy = |store: &Store| (store.history_feed(), store.stats().applied_index);
@@ -243,7 +260,7 @@ impl Notifier {
                 Ok((feed, applied)) => {
                     let is_small = processed
                         .replace(feed.mark())
-                        .is_some_and(|before| feed.has_few_changes_since(before));
+                        .is_some_and(|before| !has_retained && feed.has_few_changes_since(before));
                     if is_small && self.count() <= MAX_INLINE_WATCHES && workers.shared_thread().is_some() {
                         self.clone().process(feed).await;
                     } else {
@@ -268,6 +285,7 @@ impl Notifier {
     /// Drops the old history while the store is loading a snapshot, because the two may not fit in memory together.
     async fn release_feed(self) {
         let _feed = self.0.feed.write().await.take();
+        let _retained = std::mem::take(&mut self.state().retained);
     }
 
     /// Releases all memory, unless a watch has registered. Returns whether the notifier is now idle.
@@ -290,7 +308,9 @@ impl Notifier {
     /// Wakes the watches that match the next changes. Returns whether all changes are processed. Visits each watch at
     /// most once, however many of the changes match it.
     fn match_next_changes(&self, feed: &Feed) -> bool {
-        let State { next, watches, by_key, ranges, .. } = &mut *self.state();
+        let now = Instant::now();
+        let state = &mut *self.state();
+        let State { next, watches, by_key, ranges, .. } = state;
         let lost = self.0.backlog.visit(feed, next, |mut changes| {
             changes.sort_unstable();
             let (keys, revisions): (Vec<_>, Vec<_>) = changes.into_iter().unzip();
@@ -299,7 +319,7 @@ impl Notifier {
                 else {
                     return;
                 };
-                watch.on_change(last, |from| {
+                watch.on_change(now, last, |from| {
                     revisions.iter().copied().filter(|at| *at >= from).fold(last, u64::min)
                 });
             };
@@ -312,9 +332,28 @@ impl Notifier {
         });
         if let Some(first) = lost {
             // Some changes were lost before they could be matched, so wake every watch to check the store itself.
-            watches.values_mut().for_each(|watch| watch.on_change(feed.revision(), |from| from.max(first)));
+            watches
+                .values_mut()
+                .for_each(|watch| watch.on_change(now, feed.revision(), |from| from.max(first)));
         }
-        next.revision > feed.revision()
+        for (history, oldest) in self.0.backlog.take_visited(feed, next) {
+            state.retain_if_unread(now, history, oldest);
+        }
+        state.retained.retain(|(_, until)| *until > now);
+        state.next.revision > feed.revision()
+    }
+}
+
+impl State {
+    /// Keeps a history whose revisions before `oldest` were compacted, if a watch that keeps up has yet to read them.
+    fn retain_if_unread(&mut self, now: Instant, history: Feed, oldest: u64) {
+        let needs_history = |watch: &Watch| {
+            let keeps_up = watch.was_waiting_at.is_some_and(|at| now < at + COMPACTION_GRACE);
+            keeps_up && watch.waits_from.is_none() && watch.woken_at < oldest
+        };
+        if self.retained.len() < MAX_RETAINED_HISTORIES && self.watches.values().any(needs_history) {
+            self.retained.push_back((history, now + COMPACTION_GRACE));
+        }
     }
 }
 
@@ -335,6 +374,17 @@ impl Registration {
             }
             watch.waits_from.is_some()
         })
+    }
+
+    /// Returns a history from before a recent compaction that contains `revision`, unless the watch has never been up to
+    /// date. A new watch must not start at a compacted revision.
+    pub(crate) fn compacted_history(&self, feed: &Feed, revision: u64) -> Option<Feed> {
+        let state = self.notifier.state();
+        state.watches.get(&self.id)?.was_waiting_at?;
+        let mut retained = state.retained.iter().map(|(history, _)| history);
+        let found =
+            retained.find(|history| (history.oldest_watchable()..=history.revision()).contains(&revision));
+        found.cloned().or_else(|| self.notifier.0.backlog.find(feed, revision))
     }
 
     /// Advances `revision`, which must be the watch's position, past revisions known not to affect the watched keys.

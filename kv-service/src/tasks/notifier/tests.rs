@@ -55,3 +55,27 @@ fn the_oldest_unread_revision_follows_the_slowest_watch() {
     assert!(busy.wait_from(4));
     assert_eq!(notifier.oldest_unread(1), Some(4));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_compacted_history_is_kept_briefly_and_only_for_a_watch_that_keeps_up() {
+    let (notifier, inbox) = (Notifier::default(), Arc::<Inbox>::default());
+    let mut store = store_of_version_2().with_backlog(notifier.backlog());
+    let register = |key| notifier.register(&notifier.follow(&store), &WatchQuery::key(key), &inbox, 0);
+    let [live, catching_up] = [register(b"key"), register(b"key")];
+    assert!(live.wait_from(2));
+    let mut write_and_compact = || {
+        put(&mut store, b"key");
+        put(&mut store, b"key");
+        let revision = store.stats().revision;
+        apply_at(&mut store, 0, &Command::Compact { revision });
+        while !notifier.match_next_changes(&store.history_feed()) {}
+        store.history_feed()
+    };
+    let feed = write_and_compact();
+    assert!(feed.oldest_watchable() > 2 && live.compacted_history(&feed, 2).is_some());
+    assert!(catching_up.compacted_history(&feed, 2).is_none());
+
+    tokio::time::advance(COMPACTION_GRACE).await;
+    let feed = write_and_compact();
+    assert!(live.compacted_history(&feed, 2).is_none() && notifier.state().retained.is_empty());
+}

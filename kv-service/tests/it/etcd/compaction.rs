@@ -60,6 +60,32 @@ async fn a_watch_of_other_keys_survives_a_deletion_that_is_compacted_at_once() {
 }
 
 #[tokio::test]
+async fn a_live_watch_gets_the_changes_that_its_member_applies_together_with_their_compaction() {
+    let cluster = Cluster::start(3);
+    let leader = Grpc::connect(&cluster.nodes[cluster.leader().await].client).await;
+    let follower = &cluster.nodes[cluster.follower().await];
+    let grpc = Grpc::connect(&follower.client).await;
+    let mut watch = watch_from(&grpc, "key", 0).await;
+    for _ in 0..3 {
+        follower.signal(Signal::STOP);
+        let mut revisions = Vec::new();
+        for round in 1..=30 {
+            revisions.push(put(&leader, "key", [7; 5000]).await);
+            if round % 10 == 0 {
+                compact(&leader, revisions[round - 1]).await;
+            }
+        }
+        follower.signal(Signal::CONT);
+        for revision in revisions {
+            let response = watch.expect().await;
+            assert!(!response.canceled, "revision {revision}");
+            assert_eq!(response.events[0].kv.as_ref().unwrap().mod_revision, revision);
+        }
+    }
+    assert!(watch_from(&grpc, "key", 70).await.expect().await.canceled, "a new watch is not spared");
+}
+
+#[tokio::test]
 async fn a_watch_from_the_compacted_revision_delivers_its_put_or_its_deletion() {
     let (_cluster, grpc) = start_single_node(&[]).await;
     put(&grpc, "key", "1").await;

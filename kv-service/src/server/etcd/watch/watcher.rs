@@ -147,6 +147,10 @@ impl Watcher {
             return ReadOutcome::Blocked(0);
         }
         self.query.revision = self.registration.skip_quiet(self.query.revision);
+        let is_compacted = self.query.revision < feed.oldest_watchable();
+        let earlier =
+            is_compacted.then(|| self.registration.compacted_history(feed, self.query.revision)).flatten();
+        let feed = earlier.as_ref().unwrap_or(feed);
         // Share encoded events between watches, except at the compaction revision, where this watch's events differ.
         let can_share = sender.encoding() == Encoding::Grpc && self.compacted < self.query.revision;
         if let Some(encoded) = can_share.then(|| feed.cached_events(&self.query)).flatten() {
