@@ -3,11 +3,14 @@
 nghttpx stops a stream whose client does not read, so the node sees a stalled stream. HAProxy would stop reading the whole
 connection, with etcd too. It therefore gets buffers that hold the unread answers. Even then, HAProxy 2.6 sometimes stops
 reading although its socket has bytes. Such a run says nothing about the node, so the test repeats it.
+
+etcd's own `grpc-proxy` serves many watchers from one watch, and trusts response headers to tell when it can merge them.
 """
 
 import contextlib
 import os
 import pathlib
+import random
 import subprocess
 import tempfile
 import threading
@@ -15,10 +18,12 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 import grpc
 import nodes
-from etcd_grpc import method
+from etcd_grpc import Watch, method
 from etcd_json import LIMIT, until
 
 KEYS = 100
+# Fewer than 1,000 revisions, beyond which etcd too loses events behind its proxy.
+BURST = 300
 VALUE = b"v" * 100_000
 ALL = {"key": b"big/", "range_end": b"big0"}
 HAPROXY = """
@@ -163,6 +168,53 @@ def is_served(command, back):
             proxy.kill()
 
 
+def join_during_a_burst(front, back):
+    """Twenty watchers join at random moments, each from a random earlier revision."""
+    Client(front).call("kv/range", {"key": b"?"}, wait_for_ready=True)
+    writer, keys = Client(back), {"key": b"burst/", "range_end": b"burst0"}
+
+    def put(number):
+        response = writer.call("kv/put", {"key": b"burst/%d" % number, "value": bytes(2000)})
+        return int(response["header"]["revision"])
+
+    def watch(start):
+        received = []
+        with contextlib.closing(
+            Watch(front, [{"create_request": keys | {"start_revision": start}}])
+        ) as stream:
+            while last not in received and "header" in (response := stream.next()):
+                received += [int(event["kv"]["mod_revision"]) for event in response.get("events", [])]
+        missed = sorted(set(range(start, last + 1)) - set(received))
+        assert received == list(range(start, last + 1)), (
+            f"the watcher from {start} missed {missed}: {response!s:.200}"
+        )
+
+    first = put(0)
+    last, joins = first + BURST, random.sample(range(1, BURST), 19)
+    with ThreadPoolExecutor(20) as readers, ThreadPoolExecutor(4) as writers:
+        watchers = [readers.submit(watch, first)]
+
+        def write(number):
+            revision = put(number)
+            if number in joins:
+                watchers.append(readers.submit(watch, random.randint(first, revision)))
+
+        list(writers.map(write, range(1, BURST + 1)))
+    assert len([watcher.result() for watcher in watchers]) == 20
+
+
+def share_a_watch(back):
+    front = nodes.free_address()
+    with tempfile.TemporaryDirectory() as folder:
+        flags = [f"--endpoints={back}", f"--listen-addr={front}", f"--advertise-client-url={front}"]
+        with subprocess.Popen(["etcd", "grpc-proxy", "start", *flags, f"--data-dir={folder}"]) as proxy:
+            try:
+                join_during_a_burst(front, back)
+            finally:
+                proxy.kill()
+    print("etcd grpc-proxy: each of twenty watchers got every event")
+
+
 def restart_the_leader():
     """Returns the number of puts that the other nodes have served meanwhile. A failed put raises its error."""
     leader, is_over, puts = nodes.leader(), threading.Event(), []
@@ -191,6 +243,7 @@ def restart_the_leader():
 
 def main():
     back = nodes.ADDRESSES[nodes.leader() - 1]
+    share_a_watch(back)
     writer = Client(back)
     for number in range(KEYS):
         writer.call("kv/put", {"key": b"big/%03d" % number, "value": VALUE})
@@ -203,4 +256,5 @@ def main():
     print(f"{puts} puts during ten restarts of the leader, each applied once")
 
 
-main()
+if __name__ == "__main__":
+    main()

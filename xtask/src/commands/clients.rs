@@ -68,7 +68,7 @@ struct Client {
     needs: &'static [&'static str],
 }
 
-const CLIENTS: [Client; 28] = [
+const CLIENTS: [Client; 29] = [
     Client { name: "etcdctl-3.4", program: "etcdctl.py", needs: &["etcd-3.4", "etcd-3.5"] },
     Client { name: "etcdctl-3.5", program: "etcdctl.py", needs: &["etcd-3.5"] },
     Client { name: "python-etcd3", program: "python_etcd3.py", needs: &["python"] },
@@ -79,7 +79,16 @@ const CLIENTS: [Client; 28] = [
         needs: &["python", "etcd-3.4.9", "etcd-3.5"],
     },
     Client { name: "rust-etcd-client", program: "rust-etcd-client", needs: &["rust"] },
-    Client { name: "proxy", program: "compatibility/grpc_proxy_test.py", needs: &["grpc", "proxies"] },
+    Client {
+        name: "watch-streams",
+        program: "compatibility/watch_streams_test.py",
+        needs: &["etcd-newest", "grpc"],
+    },
+    Client {
+        name: "proxy",
+        program: "compatibility/grpc_proxy_test.py",
+        needs: &["etcd-newest", "grpc", "proxies"],
+    },
     Client { name: "patroni", program: "patroni.py", needs: &["python", "postgresql"] },
     Client { name: "kubernetes", program: "kubernetes.py", needs: &["kubernetes"] },
     Client { name: "kubernetes-undo", program: "undo/configmaps_test.py", needs: &["kubernetes"] },
