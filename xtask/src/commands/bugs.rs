@@ -86,6 +86,11 @@ cargo xtask bugs --service --only restarted-member-serves-old-state &&
   cp target/debug/kvctl target/seeded-service &&
   SEEDED_BUG=restarted-member-serves-old-state KVD=target/seeded-service/kvd target/debug/examples/chaos --kinds kill-all --seconds 30
 ```
+
+## Watch headers
+
+The bug `header-names-newest-revision` puts a later revision in the header of an event response, so a watcher that resumes after the header
+skips events: the whole-node simulation reports ExactEvents or TrueProgress, and chaos fails with `missed revision`.
 ";
 
 /// The results for one bug.
