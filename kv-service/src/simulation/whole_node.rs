@@ -179,6 +179,7 @@ fn whole_nodes_keep_the_guarantees_of_etcd_under_faults() {
             "events",
             "fragments",
             "progress reports",
+            "resumptions after a header",
             "compacted watches",
             "renewals",
             "reads beside a long command",

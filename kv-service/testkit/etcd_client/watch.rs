@@ -1,4 +1,5 @@
-//! A stream of watches. It merges fragments and resumes watches as `client/v3/watch.go` of etcd does.
+//! A stream of watches. It merges fragments and resumes watches as `client/v3/watch.go` of etcd does, or optionally
+//! resumes after the header's revision, as Cilium and flannel do.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -38,6 +39,8 @@ pub(crate) struct WatchStream {
     stream: Stream<WatchRequest, WatchResponse>,
     pub(crate) creating: VecDeque<Watch>,
     pub(crate) open: BTreeMap<i64, Watch>,
+    /// Whether a watch resumes after the header of its last complete response, instead of after its last event.
+    pub(crate) resumes_after_header: bool,
     /// The merged fragments of an incomplete response.
     partial: Option<WatchResponse>,
 }
@@ -45,18 +48,24 @@ pub(crate) struct WatchStream {
 impl WatchStream {
     pub(crate) async fn open(endpoint: &Endpoint, needs_leader: bool) -> Result<Self, Failure> {
         let stream = endpoint.open("etcdserverpb.Watch/Watch", needs_leader).await?;
-        Ok(Self { stream, creating: VecDeque::new(), open: BTreeMap::new(), partial: None })
+        let (creating, open) = Default::default();
+        Ok(Self { stream, creating, open, resumes_after_header: false, partial: None })
     }
 
-    /// The requests that resume the watches on another stream.
-    pub(crate) fn resumptions(&self) -> Vec<WatchCreateRequest> {
-        let watches = self.open.values().chain(&self.creating).filter(|watch| !watch.is_cancelled);
-        watches.map(|watch| watch.request.clone()).collect()
+    /// The watches to resume on another stream.
+    pub(crate) fn resumptions(&self) -> Vec<Watch> {
+        self.open.values().chain(&self.creating).filter(|watch| !watch.is_cancelled).cloned().collect()
     }
 
     pub(crate) fn create(&mut self, request: WatchCreateRequest, tag: u64) {
+        self.resume(Watch { position: request.start_revision, request, ..Watch::default() }, tag);
+    }
+
+    /// Continues a watch from another stream. If its request skips revisions, they still count as not received.
+    pub(crate) fn resume(&mut self, Watch { request, position, .. }: Watch, tag: u64) {
         self.send(RequestUnion::CreateRequest(request.clone()));
-        self.creating.push_back(Watch { position: request.start_revision, request, tag, ..Watch::default() });
+        let position = position.min(request.start_revision);
+        self.creating.push_back(Watch { request, position, tag, ..Watch::default() });
     }
 
     pub(crate) fn cancel(&mut self, watch_id: i64) {
@@ -84,7 +93,7 @@ impl WatchStream {
                 return Notice::Lost(response);
             }
             partial.events.extend(response.events);
-            response = WatchResponse { fragment: response.fragment, ..partial };
+            response = WatchResponse { header: response.header, fragment: response.fragment, ..partial };
         }
         let (id, revision) = (response.watch_id, response.header.unwrap_or_default().revision);
         if response.fragment {
@@ -105,7 +114,11 @@ impl WatchStream {
         } else if let Some(last) = response.events.last() {
             let last = last.kv.as_ref().expect("an event has a key").mod_revision;
             let watch = self.open.get_mut(&id).expect("a node sends events only to open watches");
-            Notice::Events(watch.resume_after(last), response.events)
+            let before = watch.resume_after(last);
+            if self.resumes_after_header {
+                watch.request.start_revision = revision + 1;
+            }
+            Notice::Events(before, response.events)
         } else {
             // A progress notification. The id -1 addresses every watch on the stream.
             let watches = self.open.iter_mut().filter(|(watch_id, _)| [-1, **watch_id].contains(&id));

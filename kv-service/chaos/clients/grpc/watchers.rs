@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kv_client::etcd::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use raft_core::rng::Rng;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::{endpoints, messages::updates};
 use crate::clients::Shared;
@@ -19,7 +19,13 @@ use crate::testkit::etcd_client::{Endpoint, Failure, choose};
 
 /// The prefix that each watcher watches. The keys of the lock rarely change, so their watcher mostly resumes
 /// after a progress report.
-pub(super) const PREFIXES: [&str; 3] = ["", "r", "lock/"];
+pub(super) const PREFIXES: [&str; 4] = ["", "r", "lock/", ""];
+/// The watcher that resumes after the header of its last response. A header that runs ahead loses events only if the
+/// stream ends within a backlog, so this watcher pauses between streams, and often leaves after the first response.
+const HEADER_WATCHER: usize = 3;
+const MAX_PAUSE_MS: u64 = 3000;
+/// How long that watcher stays otherwise, to catch up.
+const SHORT_STAY_MS: u64 = 1000;
 /// The maximum time before a watcher moves on from a healthy node.
 const MAX_STAY_MS: u64 = 10_000;
 
@@ -45,6 +51,9 @@ pub(super) async fn run(number: usize, seed: u64, shared: Arc<Shared>) -> WatchL
         if let Err(error) = watcher.follow(&endpoints[node]).await {
             watcher.record(Received::Error(format!("{}: {error}", name(node))));
             break;
+        }
+        if number == HEADER_WATCHER && watcher.shared.final_revision.load(SeqCst) == 0 {
+            sleep(Duration::from_millis(watcher.rng.below(MAX_PAUSE_MS))).await;
         }
     }
     let (home, prefix) = (home.unwrap_or_default(), PREFIXES[number]);
@@ -75,8 +84,13 @@ impl Watcher {
             ..WatchCreateRequest::default()
         };
         let Ok(mut stream) = WatchStream::open(endpoint, self.rng.below(2) == 0).await else { return Ok(()) };
+        stream.resumes_after_header = self.number == HEADER_WATCHER;
         stream.create(create, 0);
-        let leaves_at = self.shared.now() + Duration::from_millis(self.rng.below(MAX_STAY_MS));
+        let stay_ms = match self.number {
+            HEADER_WATCHER => self.rng.below(2) * SHORT_STAY_MS,
+            _ => self.rng.below(MAX_STAY_MS),
+        };
+        let leaves_at = self.shared.now() + Duration::from_millis(stay_ms);
         let mut next_progress_request = Duration::ZERO;
         while !self.is_done() {
             if self.shared.now() >= next_progress_request {
@@ -99,7 +113,7 @@ impl Watcher {
                 Err(failure) => return Err(failure.to_string()),
             }
             let previous = self.next_revision;
-            self.next_revision = stream.resumptions()[0].start_revision.cast_unsigned();
+            self.next_revision = stream.resumptions()[0].request.start_revision.cast_unsigned();
             if self.next_revision > previous && self.shared.now() >= leaves_at {
                 break;
             }

@@ -18,11 +18,12 @@ const PREFIXES: [&str; 5] = ["k/", "k/", "k/a1", "k/b", "k/idle"];
 
 impl Client {
     pub(super) async fn watch(&mut self) {
-        let mut requests = Vec::new();
+        let (mut watches, resumes_after_header) = (Vec::new(), self.dice.chance(500));
         loop {
             let (node, needs_leader) = (self.any_node(), self.dice.chance(500));
             if let Ok(mut stream) = WatchStream::open(&self.endpoints[node], needs_leader).await {
-                requests.into_iter().for_each(|request| self.create(&mut stream, node, request));
+                stream.resumes_after_header = resumes_after_header;
+                watches.into_iter().for_each(|watch| stream.resume(watch, self.tag(node)));
                 let Err(failure) = self.follow(&mut stream, node).await else { return };
                 require!(
                     self.ledger.borrow(),
@@ -30,7 +31,7 @@ impl Client {
                     "Resumable",
                     "the watch stream failed: {failure}"
                 );
-                requests = stream.resumptions();
+                watches = stream.resumptions();
             }
             self.sleep_up_to(100).await;
         }
@@ -44,16 +45,22 @@ impl Client {
             }
             let next_action = Instant::now() + Duration::from_millis(self.dice.below(400));
             while let Some(notice) = stream.next(next_action).await? {
+                let may_leave = stream.resumes_after_header && matches!(notice, Notice::Events(..));
                 check(notice, node, &mut self.ledger.borrow_mut());
+                // A header that runs ahead loses events only if the stream ends before they arrive.
+                if may_leave && self.in_fault_phase() && self.dice.chance(20) {
+                    self.ledger.borrow_mut().count("resumptions after a header");
+                    return Err(Failure::Timeout);
+                }
             }
         }
         Ok(())
     }
 
-    /// Creates a watch, and tags it with the number of snapshots that the node has loaded so far. `check_cancellation`
-    /// uses the tag to tell whether the node has loaded another snapshot since.
-    fn create(&self, stream: &mut WatchStream, node: usize, request: WatchCreateRequest) {
-        stream.create(request, self.ledger.borrow().snapshot_loads[node]);
+    /// The tag for a new watch: the number of snapshots that the node has loaded so far. `check_cancellation` uses the
+    /// tag to tell whether the node has loaded another snapshot since.
+    fn tag(&self, node: usize) -> u64 {
+        self.ledger.borrow().snapshot_loads[node]
     }
 
     fn random_action(&mut self, stream: &mut WatchStream, node: usize) -> Result<(), Failure> {
@@ -83,7 +90,7 @@ impl Client {
                     fragment: self.dice.chance(500),
                     ..WatchCreateRequest::default()
                 };
-                self.create(stream, node, request);
+                stream.create(request, self.tag(node));
             }
             _ => stream.request_progress(),
         }
