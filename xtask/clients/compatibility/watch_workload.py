@@ -203,7 +203,8 @@ class Workload:
             client.call("auth/user/grant", user="root", role="root")
             client.call("auth/enable")
             guest = client.call("auth/authenticate", name="guest", password="guest")["token"]
+        # Over JSON, kvd reports an invalid token with status 401. jetcd and Milvus use gRPC.
         self.refused = {
-            reason: [Stream(self.follower, transport, APP, 1, token) for transport in ("gRPC", "JSON")]
-            for reason, token in [("permission denied", guest), ("invalid auth token", "invalid")]
+            "permission denied": [Stream(self.follower, kind, APP, 1, guest) for kind in ("gRPC", "JSON")],
+            "invalid auth token": [Stream(self.follower, "gRPC", APP, 1, "invalid")],
         }
