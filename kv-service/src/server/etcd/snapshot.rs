@@ -39,8 +39,16 @@ impl Download {
     ) -> Result<Self, Status> {
         let permit = Arc::clone(&api.service.backup_downloads).try_acquire_owned();
         let permit = permit.map_err(|_all_taken| too_many_downloads())?;
-        if api.service.lifecycle() == Lifecycle::Diverged {
-            return Err(errors::diverged_backup());
+        match api.service.lifecycle() {
+            Lifecycle::Diverged => return Err(errors::diverged_backup()),
+            // The copy would wait for entries that this node cannot apply, and `etcdctl` repeats `Unavailable` forever.
+            Lifecycle::OutOfMemory if api.service.has_leader() => {
+                return Err(Status::new(
+                    Code::FailedPrecondition,
+                    api.service.parts().memory.shortage_message(),
+                ));
+            }
+            _ => {}
         }
         let store = api
             .service

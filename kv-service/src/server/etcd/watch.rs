@@ -19,7 +19,6 @@ use std::mem;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 
-use hyper::HeaderMap;
 use kv_client::command::AccessError;
 use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
 use kv_client::etcd::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
@@ -127,16 +126,9 @@ pub(crate) async fn serve(
 /// reauthenticate. Failing the whole stream would make jetcd close its watcher permanently.
 pub(crate) async fn refuse_token(
     api: Arc<Api>,
-    headers: HeaderMap,
     mut requests: Requests,
     sender: ResponseSender,
 ) -> Result<(), Status> {
-    // The Go client never resumes a cancelled watch, and its token may come from a member that is ahead of this one.
-    let has_caught_up = Call::with_default_timeout(&api).catch_up().await.is_ok();
-    if !has_caught_up || Arc::clone(&api).authenticate(true, None, &headers).is_ok() {
-        return Err(errors::login_ended());
-    }
-    drop(headers);
     let refusal = WatchResponse {
         header: Some(header(&api, 0)),
         watch_id: NO_WATCH,

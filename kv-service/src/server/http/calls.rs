@@ -36,7 +36,7 @@ static CALLS: &[Endpoint] = &[
     endpoint("/etcdserverpb.Maintenance/Defragment", &["maintenance/defragment"], |call| boxed(call.unary(maintenance::defragment))).for_operators().for_rescue(),
     endpoint("/etcdserverpb.Maintenance/Hash", &["maintenance/hash"], |call| boxed(call.unary(maintenance::hash))).for_rescue().repeatable(),
     endpoint("/etcdserverpb.Maintenance/HashKV", &["maintenance/hashkv"], |call| boxed(call.unary(maintenance::hash_kv))).for_rescue().repeatable(),
-    endpoint("/etcdserverpb.Maintenance/Snapshot", &["maintenance/snapshot"], |call| immediate(call.stream(false, snapshot::stream))).server_stream().for_rescue(),
+    endpoint("/etcdserverpb.Maintenance/Snapshot", &["maintenance/snapshot"], |call| immediate(call.even_if_removed().stream(false, snapshot::stream))).server_stream().for_rescue(),
     endpoint("/etcdserverpb.Maintenance/MoveLeader", &["maintenance/transfer-leadership"], |call| boxed(call.unary(maintenance::move_leader))).via_leader(),
     endpoint("/etcdserverpb.Maintenance/Downgrade", &["maintenance/downgrade"], |call| boxed(call.unary(maintenance::downgrade))).for_rescue(),
     endpoint("/etcdserverpb.Auth/AuthStatus", &["auth/status"], |call| boxed(call.unary(auth::status))).for_operators().via_leader(),

@@ -21,10 +21,9 @@ use crate::server::rpc::body::Incoming;
 use crate::server::rpc::exchange::Exchange;
 use crate::server::rpc::framing::{Encoding, is_websocket};
 use crate::server::rpc::responses::{Outgoing, text};
-use crate::server::rpc::retries::resumable;
+use crate::server::rpc::retries::{is_go_client, resumable};
 use crate::server::rpc::status::Status;
 use crate::server::rpc::{Api, Scope, errors, login};
-use crate::service::Lifecycle;
 
 /// Handles an HTTP request.
 pub(super) fn handle(
@@ -100,7 +99,7 @@ fn select_route(api: Arc<Api>, request: Request<Incoming>) -> Route {
         {
             not_found()
         }
-        _ if api.service.lifecycle() != Lifecycle::Serving
+        _ if shedding::may_shed(&api.service.health().current())
             && request.method() == Method::POST
             && let Some(endpoint) = Endpoint::by_path(path) =>
         {
@@ -148,6 +147,18 @@ fn v2_unsupported() -> Response<Outgoing> {
     response
 }
 
+/// Refuses a gRPC watch whose token is invalid.
+fn refuse_watch(api: Arc<Api>, request: Request<Incoming>) -> Route {
+    // The Go client never resumes a cancelled watch. It has just logged in, perhaps at a member that is behind or ahead of
+    // this one, and does so again if the stream fails. Only a token that it was configured with can have expired.
+    if is_go_client(request.headers()) && !api.can_verify_token(request.headers()) {
+        return reject(&request, &errors::login_ended());
+    }
+    let api =
+        api.authenticate(false, None, request.headers()).expect("cannot fail when no login is required");
+    immediate(Exchange::new(api, Encoding::Grpc, request).stream(false, watch::refuse_token))
+}
+
 /// Authenticates an RPC and selects its handler. Rejects the RPC if the client must log in first.
 fn route_rpc(api: Arc<Api>, request: Request<Incoming>) -> Route {
     let path = request.uri().path();
@@ -177,12 +188,7 @@ fn route_rpc(api: Arc<Api>, request: Request<Incoming>) -> Route {
             if let Some(api) = anonymous
                 && status == errors::invalid_token() =>
         {
-            let api = api
-                .authenticate(false, None, request.headers())
-                .expect("cannot fail when no login is required");
-            let headers = request.headers().clone();
-            let refuse = |api, requests, sender| watch::refuse_token(api, headers, requests, sender);
-            return immediate(Exchange::new(api, encoding, request).stream(false, refuse));
+            return refuse_watch(api, request);
         }
         Err(status) if lock::is_lock_or_election_path(path) => {
             return immediate(encoding.error_response(&lock::with_etcd_code(status)));

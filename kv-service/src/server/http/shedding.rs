@@ -23,7 +23,7 @@ use crate::server::rpc::responses::{CloseConnection, Outgoing};
 use crate::server::rpc::retries::{is_go_client, not_started};
 use crate::server::rpc::status::{Code, Status, result_code};
 use crate::server::rpc::{Api, errors};
-use crate::service::Lifecycle;
+use crate::service::{Condition, Lifecycle};
 
 /// How a client repeats a call that the node has not started.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -35,6 +35,12 @@ enum Client {
     Channel,
     /// Any other client gets the error, so its call waits for a joining node instead.
     Other,
+}
+
+/// Whether [`handle`] must see each call. A serving node without a quorum sheds only the Go client, and only once that has
+/// made a call that needs a leader.
+pub(super) fn may_shed(now: &Condition) -> bool {
+    now.lifecycle() != Lifecycle::Serving || now.lacks_quorum
 }
 
 /// Delays a new HTTP/2 connection while the node is not serving, and returns whether it belongs to a [`Client::Channel`].
@@ -52,7 +58,7 @@ pub(super) async fn delay_channel(
         return result.map(|()| false);
     }
     // gRPC for Go changes no setting. `etcdctl` and the kubelet use it, and must always get through.
-    if has_default_settings(bytes) {
+    if has_default_settings(bytes) || api.service.lifecycle() == Lifecycle::Serving {
         return Ok(false);
     }
     if !api.policy.shed_clients.contains(api.client.source) {
@@ -68,14 +74,17 @@ pub(super) async fn delay_channel(
 }
 
 async fn await_service_or_request(api: &Api, stream: &mut BoxStream, bytes: &mut BytesMut) -> io::Result<()> {
+    let was_shed = || api.policy.shed_clients.contains(api.client.source);
+    let is_welcome =
+        |now: &Condition| now.lifecycle() == Lifecycle::Serving && !(now.lacks_quorum && was_shed());
     tokio::select! {
         biased;
-        _ = api.service.health().wait_for(|now| now.lifecycle() == Lifecycle::Serving) => Ok(()),
+        _ = api.service.health().wait_for(is_welcome) => Ok(()),
         method = await_request(stream, bytes) => method.map(drop),
     }
 }
 
-/// Handles a call that arrived while the node was not serving. `route` starts it.
+/// Handles a call that arrived while the node [may shed](may_shed) its clients. `route` starts it.
 pub(super) async fn handle(
     api: Arc<Api>,
     endpoint: &'static Endpoint,
@@ -94,14 +103,22 @@ pub(super) async fn handle(
     let deadline = Instant::now() + request_timeout(&api.service, request.headers());
     let Err(reason) = admit(&api, endpoint, client, needs_leader, deadline).await else {
         let mut response = route(Arc::clone(&api), request).run().await;
-        if is_unavailable(encoding, &response) && !fails_fast && api.service.lifecycle() != Lifecycle::Serving
-        {
+        let is_refused = is_unavailable(encoding, &response);
+        if is_refused && api.service.lifecycle() != Lifecycle::Serving && !fails_fast {
+            response.extensions_mut().insert(CloseConnection::AfterResponse);
+        } else if is_refused && client == Client::Go && !needs_leader && !api.is_health_check() {
+            // The node has no quorum. Delaying the next connection paces the client's attempts without holding its calls.
+            api.policy.shed_clients.add(api.client.source);
             response.extensions_mut().insert(CloseConnection::AfterResponse);
         }
         return response;
     };
     if fails_fast && api.service.health().current().lacks_quorum {
-        return encoding.error_response(&endpoint.refusal(client == Client::Go, errors::no_leader()));
+        let mut response = encoding.error_response(&errors::no_leader());
+        if !endpoint.is_repeatable {
+            response.extensions_mut().insert(CloseConnection::AfterResponse);
+        }
+        return response;
     }
     let mut response = encoding.error_response(&endpoint.refusal(client == Client::Go, reason));
     if client == Client::Channel {
@@ -140,9 +157,13 @@ async fn admit(
         Requires::Leader | Requires::Keys => {}
     }
     match client {
-        // Paces the attempts of a client behind a proxy, whose connection was not delayed.
         Client::Go => {
-            service.wait_while_joining(deadline.min(api.connected_at + RETRY_PACING_TIME), |_| false).await
+            service
+                .wait_while_joining(
+                    deadline.min(api.go_pacing_start(Instant::now()) + RETRY_PACING_TIME),
+                    |_| false,
+                )
+                .await
         }
         // While a quorum elects a leader, the other members would refuse the second attempt too.
         Client::Channel => service.wait_while_joining(deadline, |now| now.lacks_quorum).await,

@@ -144,9 +144,13 @@ impl Call {
         if self.is_probe {
             return false;
         }
-        let paced_until = self.retries.earliest_refusal(began, self.expires).min(self.deadline);
-        service.wait_for_leader(self.deadline).await
-            || service.parts().forwarder.wait_for_leader(paced_until).await.is_some()
+        if service.wait_for_leader(self.deadline).await {
+            return true;
+        }
+        let start =
+            if self.retries == Retries::ReadsAndWrites { self.api.go_pacing_start(began) } else { began };
+        let paced_until = self.retries.earliest_refusal(start, self.expires).min(self.deadline);
+        service.parts().forwarder.wait_for_leader(paced_until).await.is_some()
     }
 
     /// Sends a write that has had no effect back to a client that will repeat it, if the node finds no leader. Any other
@@ -278,7 +282,17 @@ impl Call {
             (Bytes::from(bytes), is_read_only || may_paginate(transaction));
         let Served { answer, data, header } = loop {
             let options = Caller { wants_whole_results, is_serializable, ..Caller::default() };
-            let served = self.apply_encoded(bytes.clone(), options).await?;
+            let served = match self.apply_encoded(bytes.clone(), options).await {
+                // The Go client takes every transaction for a write.
+                Err(status)
+                    if is_read_only
+                        && self.retries == Retries::ReadsAndWrites
+                        && status == errors::no_leader() =>
+                {
+                    return Err(not_started());
+                }
+                result => result?,
+            };
             // A write that was rejected for oversized results has changed nothing, so it is safe to retry with
             // `wants_whole_results`, which raises the size limit.
             if wants_whole_results || !matches!(served.answer, Outcome::CopiesTooMuch { .. }) {
@@ -320,13 +334,15 @@ impl Served<TransactionResult> {
     }
 }
 
-/// What a long-lived call requires of the node. Every such call also ends if the node shuts down or is removed.
+/// What a long-lived call requires of the node. Every such call also ends if the node shuts down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Needs {
     /// The client has asked for a node with a leader.
     pub(crate) leader: bool,
     /// The call streams changes. If `leader` is also set, the call ends when the node cannot apply entries.
     pub(crate) changes: bool,
+    /// The call ends if the node is removed.
+    pub(crate) membership: bool,
 }
 
 impl Api {
@@ -355,7 +371,7 @@ impl Api {
         call: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
         let cannot_serve = |state: &Condition| match state.lifecycle() {
-            Lifecycle::Removed => true,
+            Lifecycle::Removed => needs.membership,
             Lifecycle::Diverged | Lifecycle::OutOfMemory if needs.changes => true,
             _ => needs.leader && (state.has_lost_leader || needs.changes && state.is_stuck),
         };

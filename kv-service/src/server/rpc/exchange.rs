@@ -30,6 +30,8 @@ pub(crate) struct Exchange {
     /// Whether the call must fail if the node has no leader. Clients request this with the header
     /// `hasleader`.
     needs_leader: bool,
+    /// Whether a stream ends if the node is removed.
+    needs_membership: bool,
     retries: Retries,
     /// The deadline for the node's work on this call, at most a minute after the call arrived. See [`Call::deadline`].
     deadline: Instant,
@@ -47,7 +49,21 @@ impl Exchange {
         let now = Instant::now();
         let (deadline, expires) =
             (now + cap_timeout(service, limit), limit.and_then(|limit| now.checked_add(limit)));
-        Self { api, encoding, needs_leader, retries, deadline, expires, body: request.into_body() }
+        Self {
+            api,
+            encoding,
+            needs_leader,
+            needs_membership: true,
+            retries,
+            deadline,
+            expires,
+            body: request.into_body(),
+        }
+    }
+
+    /// Lets a stream go on at a removed node.
+    pub(crate) fn even_if_removed(self) -> Self {
+        Self { needs_membership: false, ..self }
     }
 
     /// Serves a unary call: one request and one response.
@@ -140,7 +156,7 @@ impl Exchange {
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
         let requests = Requests::new(self.body, self.encoding, &self.api);
-        let needs = Needs { leader: self.needs_leader, changes };
+        let needs = Needs { leader: self.needs_leader, changes, membership: self.needs_membership };
         self.encoding.stream(&Arc::clone(&self.api.client.memory), |sender| {
             let handler = Box::pin(handler(Arc::clone(&self.api), requests, sender));
             let memory = self.api.client.memory.charge(Use::Open, size_of::<F>());

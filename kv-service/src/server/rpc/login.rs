@@ -14,6 +14,7 @@ use super::responses::{Outgoing, text};
 use super::status::{Code, Status};
 use super::{Api, Scope, errors};
 use crate::service::Use;
+use crate::store::token::user_of;
 use crate::store::{Access, Rights};
 
 /// The headers that can contain a token. gRPC clients use the first, and JSON clients the others.
@@ -51,7 +52,17 @@ pub(crate) fn token(headers: &HeaderMap) -> Option<&HeaderValue> {
     TOKEN_HEADERS.iter().find_map(|name| headers.get(name))
 }
 
+fn token_text(token: &HeaderValue) -> &str {
+    let token = token.to_str().unwrap_or_default();
+    token.strip_prefix("Bearer ").unwrap_or(token)
+}
+
 impl Api {
+    /// Whether the request's token has a valid signature, even if it has expired.
+    pub(crate) fn can_verify_token(&self, headers: &HeaderMap) -> bool {
+        token(headers).is_some_and(|token| user_of(&self.service.access(), token_text(token)).is_some())
+    }
+
     /// Whether a request carries credentials that this node cannot verify yet, because it has only just started.
     pub(crate) fn must_await_auth_state(&self, headers: &HeaderMap) -> bool {
         !self.service.knows_auth_state() && (token(headers).is_some() || self.certificate_user().is_some())
@@ -96,9 +107,8 @@ impl Api {
                 None => Err(errors::access(AccessError::Denied)),
             };
         };
-        let token = token.to_str().unwrap_or_default();
-        let token = token.strip_prefix("Bearer ").unwrap_or(token);
-        let (user, in_use) = self.policy.tokens.accept(&access, token).ok_or_else(errors::invalid_token)?;
+        let (user, in_use) =
+            self.policy.tokens.accept(&access, token_text(token)).ok_or_else(errors::invalid_token)?;
         Ok(Arc::new(Self { user, secret: access.secret().copied(), _token: in_use, ..Self::clone(&self) }))
     }
 

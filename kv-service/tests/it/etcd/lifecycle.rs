@@ -5,21 +5,22 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use kv_client::etcd::etcdserverpb::request_op::Request;
 use kv_client::etcd::etcdserverpb::{
-    AuthStatusRequest, AuthenticateRequest, LeaseGrantRequest, MemberListRequest, MemberListResponse,
-    MemberRemoveRequest, MemberRemoveResponse, PutResponse, RangeRequest, RequestOp, SnapshotRequest,
-    SnapshotResponse, StatusRequest, StatusResponse, TxnRequest, TxnResponse,
+    AuthStatusRequest, AuthUserChangePasswordRequest, AuthUserChangePasswordResponse, AuthenticateRequest,
+    LeaseGrantRequest, MemberListRequest, MemberListResponse, MemberRemoveRequest, MemberRemoveResponse,
+    PutResponse, RangeRequest, RequestOp, SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
+    TxnRequest, TxnResponse,
 };
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::access::{enable_auth, log_in};
+use super::access::{enable_auth, log_in, token};
 use super::gateway::fetch;
 use super::leases::{keep_alive, lease, renew};
 use super::store::{put, put_request, range, range_request};
 use super::watches::watch_from;
-use super::{Cluster, Failed, Grpc, eventually, grpc_error};
+use super::{Cluster, Failed, Grpc, eventually, grpc_error, start_single_node};
 use crate::cluster::{Node, WAIT_TIMEOUT};
 use crate::testkit::frames::{
     DATA, END_HEADERS, END_STREAM, GOAWAY, HEAD_BYTES, HEADERS, Head, PREFACE, RST_STREAM, SETTINGS, frame,
@@ -182,6 +183,10 @@ async fn a_member_that_cannot_rejoin_delays_channels_and_sends_go_calls_back() {
     let status =
         go_client(node).await.call::<_, ()>("etcdserverpb.Auth/AuthStatus", AuthStatusRequest {}).await;
     assert_eq!(status, Err(not_started()));
+    range(&Grpc::connect(&node.client).await, local_read("key")).await.unwrap_err();
+    let impatient = go_client(node).await.with_header("hasleader", "true".to_owned());
+    let write = impatient.call::<_, PutResponse>(PUT, put_request("key", "")).await;
+    assert_eq!(write, Err(grpc_error(14, "etcdserver: no leader")));
     // The node does not know whether there are users, so a login must go elsewhere too.
     let login = go_client(node)
         .await
@@ -243,13 +248,29 @@ async fn a_running_member_without_a_quorum_paces_grpc_retries_and_keeps_its_loca
     eventually("no quorum", async || read(&grpc).await.filter(|failed| *failed == no_leader)).await;
 
     let began = Instant::now();
-    assert_eq!(read(&go).await, Some(no_leader.clone()));
+    assert_eq!(read(&grpc).await, Some(no_leader.clone()));
     assert!(began.elapsed() >= PACING);
-    assert_eq!(go.call::<_, PutResponse>(PUT, put_request("key", "refused")).await, Err(not_started()));
-    assert!(began.elapsed() >= 2 * PACING);
     let impatient = go.with_header("hasleader", "true".to_owned());
-    assert_eq!(impatient.call::<_, PutResponse>(PUT, put_request("key", "refused")).await, Err(no_leader));
-    assert_eq!(range(&go, local_read("key")).await.unwrap().count, 1);
+    assert_eq!(
+        impatient.call::<_, PutResponse>(PUT, put_request("key", "refused")).await,
+        Err(no_leader.clone())
+    );
+
+    // The Go client's connection closes, and its next one is delayed.
+    let node = &cluster.nodes[0];
+    assert_eq!(go.call::<_, PutResponse>(PUT, put_request("key", "refused")).await, Err(not_started()));
+    let began = Instant::now();
+    Channel::open(node, &[]).await.unwrap();
+    assert!(began.elapsed() >= PACING);
+    assert_eq!(read(&go_client(node).await).await, Some(no_leader));
+    let read = RequestOp { request: Some(Request::RequestRange(range_request("key", ""))) };
+    let transaction = TxnRequest { success: vec![read], ..TxnRequest::default() };
+    assert_eq!(
+        go_client(node).await.call::<_, TxnResponse>("etcdserverpb.KV/Txn", transaction).await,
+        Err(not_started())
+    );
+    assert!(began.elapsed() >= 3 * PACING);
+    assert_eq!(range(&go_client(node).await, local_read("key")).await.unwrap().count, 1);
 
     cluster.nodes[1].start();
     put(&grpc, "key", "after").await;
@@ -285,6 +306,18 @@ async fn assert_status_works(cluster: &Cluster, node: &Node, root: &[&str]) {
     assert_eq!(fetch(&node.client, "/readyz", None).await.0, 503);
 }
 
+/// Saves a snapshot as `etcdctl` does, and returns its length.
+async fn snapshot_bytes(node: &Node) -> usize {
+    let grpc = log_in(&go_client(node).await, "root", "root's").await.expect("the right password");
+    let mut snapshot =
+        grpc.begin::<_, SnapshotResponse>("etcdserverpb.Maintenance/Snapshot", SnapshotRequest {}).await;
+    let mut bytes = 0;
+    while let Some(part) = snapshot.next().await.expect("the snapshot continues") {
+        bytes += part.blob.len();
+    }
+    bytes
+}
+
 /// Enables authentication, and returns the arguments with which `kvctl` logs in as `root`.
 async fn root_arguments(cluster: &Cluster) -> (Grpc, [String; 3]) {
     let (root, _) = enable_auth(&Grpc::connect(&cluster.nodes[0].client).await).await;
@@ -307,14 +340,7 @@ async fn an_operator_logs_in_and_saves_a_snapshot_at_a_member_that_has_restarted
     assert_status_works(&cluster, node, &root).await;
     assert_eq!(fetch(&node.client, "/livez", None).await.0, 200);
     assert_eq!(fetch(&node.client, "/health?serializable=true", None).await.0, 200);
-    let grpc = log_in(&go_client(node).await, "root", "root's").await.unwrap();
-    let mut snapshot =
-        grpc.begin::<_, SnapshotResponse>("etcdserverpb.Maintenance/Snapshot", SnapshotRequest {}).await;
-    let mut bytes = Vec::new();
-    while let Some(part) = snapshot.next().await.unwrap() {
-        bytes.extend(part.blob);
-    }
-    assert!(bytes.len() > 40_000);
+    assert!(snapshot_bytes(node).await > 40_000);
     let file = cluster.scratch().join("backup");
     let save = ["snapshot", "save", "--allow-stale", file.to_str().unwrap()];
     cluster.kvctl(&[&root[..], &save].concat()).await.succeeds();
@@ -339,4 +365,37 @@ async fn an_operator_logs_in_at_a_removed_member_after_its_restart() {
     eventually("the removal", async || (fetch(address, "/livez", None).await.0 == 503).then_some(())).await;
     cluster.nodes[..2].iter_mut().for_each(Node::kill);
     assert_status_works(&cluster, &cluster.nodes[2], &root.each_ref().map(String::as_str)).await;
+    assert!(snapshot_bytes(&cluster.nodes[2]).await > 0);
+}
+
+#[tokio::test]
+async fn two_members_without_a_quorum_pace_each_call_of_the_go_client() {
+    let mut cluster = Cluster::start(4);
+    cluster.settle().await;
+    restart_alone(&mut cluster).await;
+    cluster.nodes[1].start();
+    cluster.nodes[1].wait_for_status().await;
+    let node = &cluster.nodes[0];
+    // This read fails once the node has found no quorum.
+    range(&Grpc::connect(&node.client).await, local_read("key")).await.unwrap_err();
+    let go = go_client(node).await;
+    go.call::<_, StatusResponse>("etcdserverpb.Maintenance/Status", StatusRequest {}).await.unwrap();
+    node.assert_stays_leaderless(2 * PACING).await;
+    let began = Instant::now();
+    assert_eq!(go.call::<_, PutResponse>(PUT, put_request("key", "")).await, Err(not_started()));
+    assert!(began.elapsed() >= PACING);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_go_watch_with_a_token_from_a_stale_member_can_log_in_again() {
+    let (cluster, grpc) = start_single_node(&["--bcrypt-cost=4"]).await;
+    let (root, _) = enable_auth(&grpc).await;
+    let stale = token(&grpc, "ann", "ann's").await.unwrap();
+    let change =
+        AuthUserChangePasswordRequest { name: "ann".into(), password: "ann's".into(), ..Default::default() };
+    root.call::<_, AuthUserChangePasswordResponse>("etcdserverpb.Auth/UserChangePassword", change)
+        .await
+        .unwrap();
+    let go = go_client(&cluster.nodes[0]).await.with_header("token", stale);
+    assert_unavailable(go.stream::<(), ()>(WATCH, &[]).await.next().await, "log in again");
 }
