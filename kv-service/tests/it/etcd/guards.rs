@@ -322,6 +322,8 @@ async fn a_member_with_other_data_than_the_majority_serves_no_keys_and_harms_no_
     let grpc = Grpc::connect(&diverged.client).await;
     let read = grpc.call::<_, RangeResponse>("etcdserverpb.KV/Range", requests::get("key")).await;
     assert_contains(&format!("{read:?}"), &["alarm CORRUPT"]);
+    // The member sheds a client that asks for keys, and this client does not reconnect by itself.
+    let grpc = Grpc::connect(&diverged.client).await;
     let backup = grpc.call::<_, ()>("etcdserverpb.Maintenance/Snapshot", ()).await.unwrap_err();
     assert!(backup.code == 9 && backup.text.contains("alarm CORRUPT"), "{backup:?}");
     assert!(!probe_passes(diverged, "/readyz").await && probe_passes(diverged, "/livez").await);
