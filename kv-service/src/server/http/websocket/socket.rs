@@ -21,7 +21,9 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::{CloseCode, Data, O
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
-use crate::limits::websocket::{MAX_WEBSOCKET_WRITE_BUFFER_BYTES, WEBSOCKET_READ_BUFFER_BYTES};
+use crate::limits::websocket::{
+    MAX_WEBSOCKET_COLLECTED_BYTES, MAX_WEBSOCKET_WRITE_BUFFER_BYTES, WEBSOCKET_READ_BUFFER_BYTES,
+};
 use crate::limits::{CLOSE_TIMEOUT, MAX_JSON_STREAM_MESSAGE_BYTES};
 use crate::server::close::close_gracefully;
 use crate::server::http::calls::Endpoint;
@@ -133,10 +135,11 @@ impl Socket {
     }
 
     /// Sends a message as one frame, because some clients parse each frame as a message. That means collecting its parts,
-    /// so a node without spare memory sends what it has as a fragment.
+    /// so a very long range, or any on a node without spare memory, is sent in fragments.
     async fn send(&mut self, data: Bytes, ends_message: bool) -> Result<(), Error> {
         let bytes = self.parts_memory.bytes() + data.len();
-        if !ends_message && self.api.client.memory.has_spare_memory() && self.parts_memory.try_resize(bytes) {
+        let may_collect = !ends_message && !self.is_inside_message && bytes <= MAX_WEBSOCKET_COLLECTED_BYTES;
+        if may_collect && self.api.client.memory.has_spare_memory() && self.parts_memory.try_resize(bytes) {
             // The call produces its next part only when this one is dropped.
             self.parts.push(Bytes::copy_from_slice(&data));
             return Ok(());
