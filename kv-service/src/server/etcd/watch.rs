@@ -155,15 +155,19 @@ pub(crate) async fn refuse_token(
 async fn catch_up_for(api: Arc<Api>, sender: ResponseSender, batch: Batch) -> Batch {
     sender.ready(0).await;
     if batch.iter().any(|(request, _)| needs_catch_up(&api, request)) {
-        let mut call = Call::with_default_timeout(&api);
-        while call.catch_up().await.is_err()
-            && Instant::now() < call.deadline
-            && !api.service.health().current().lacks_quorum
-        {
-            sleep(FAILED_STEP_BACKOFF).await;
-        }
+        catch_up(&api).await;
     }
     batch
+}
+
+async fn catch_up(api: &Arc<Api>) {
+    let mut call = Call::with_default_timeout(api);
+    while call.catch_up().await.is_err()
+        && Instant::now() < call.deadline
+        && !api.service.health().current().lacks_quorum
+    {
+        sleep(FAILED_STEP_BACKOFF).await;
+    }
 }
 
 /// A watch without a start revision must start after every acknowledged write, and a denial is final, so both need the
@@ -228,7 +232,16 @@ impl Stream {
         }
         let mut responses = Responses::new(outcomes.iter().filter_map(ReadOutcome::encoded));
         let mut oversized = Vec::new();
-        for (watcher, outcome) in batch.into_iter().zip(outcomes) {
+        let mut must_catch_up = false;
+        for (mut watcher, outcome) in batch.into_iter().zip(outcomes) {
+            // The watch may have started on old grants, and a later entry may restore its permission. It is read again.
+            if matches!(outcome, ReadOutcome::Denied(AccessError::Denied))
+                && mem::take(&mut watcher.is_unconfirmed)
+            {
+                must_catch_up = true;
+                self.open.watchers.insert(watcher.id, watcher);
+                continue;
+            }
             self.send(watcher, outcome, &mut responses, &mut oversized)?;
         }
         responses.send(&self.sender);
@@ -243,6 +256,9 @@ impl Stream {
                 watcher.mark_sent(revision);
             }
             self.open.watchers.insert(watcher.id, watcher);
+        }
+        if must_catch_up {
+            catch_up(&self.api).await;
         }
         Ok(())
     }

@@ -6,10 +6,12 @@ use kv_client::etcd::etcdserverpb::{
     AuthEnableRequest, AuthEnableResponse, AuthRoleAddRequest, AuthRoleAddResponse, AuthRoleGetRequest,
     AuthRoleGetResponse, AuthRoleGrantPermissionRequest, AuthRoleGrantPermissionResponse, AuthUserAddRequest,
     AuthUserAddResponse, AuthUserChangePasswordRequest, AuthUserChangePasswordResponse,
-    AuthUserGrantRoleRequest, AuthUserGrantRoleResponse, AuthenticateRequest, AuthenticateResponse,
-    LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseLeasesResponse, LeaseTimeToLiveRequest,
-    LeaseTimeToLiveResponse, PutRequest, PutResponse, WatchCreateRequest, WatchRequest, WatchResponse,
+    AuthUserGrantRoleRequest, AuthUserGrantRoleResponse, AuthUserRevokeRoleRequest,
+    AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse, LeaseKeepAliveRequest,
+    LeaseLeasesRequest, LeaseLeasesResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, PutRequest,
+    PutResponse, WatchCreateRequest, WatchRequest, WatchResponse,
 };
+use rustix::process::Signal;
 use serde_json::json;
 
 use super::client::{Failed, Grpc};
@@ -17,7 +19,7 @@ use super::gateway::fetch;
 use super::leases::{TTL, keep_alive, lease, renew};
 use super::store::put_request;
 use super::{grpc_error, start, start_single_node};
-use crate::cluster::eventually;
+use crate::cluster::{Cluster, eventually};
 
 async fn add_user(grpc: &Grpc, name: &str, role: &str) {
     let (name, user, role) = (name.to_owned(), name.to_owned(), role.to_owned());
@@ -189,4 +191,34 @@ async fn a_ttl_query_without_keys_needs_no_read_permission(ann: &Grpc) {
     let response = time_to_live(false).await.expect("the user needs no permission");
     assert!(response.granted_ttl == TTL && response.ttl > 0 && response.keys.is_empty(), "{response:?}");
     assert_eq!(time_to_live(true).await, Err(denied()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watch_that_resumes_at_a_lagging_member_is_not_denied_by_a_revocation_that_was_undone() {
+    let cluster = Cluster::start_with(3, &["--bcrypt-cost=4", "--election-timeout=2s"]);
+    let leader = Grpc::connect(&cluster.nodes[cluster.leader().await].client).await;
+    let follower = &cluster.nodes[cluster.follower().await];
+    let (root, _) = enable_auth(&leader).await;
+    let ann = log_in(&Grpc::connect(&follower.client).await, "ann", "ann's").await.unwrap();
+    let first = put(&ann, "app/key").await.unwrap().header.unwrap().revision;
+    let mut watch = ann.stream::<_, WatchResponse>("etcdserverpb.Watch/Watch", &[]).await;
+
+    follower.signal(Signal::STOP);
+    let request =
+        WatchCreateRequest { key: "app/key".into(), start_revision: first + 1, ..Default::default() };
+    watch.send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) });
+    let revoke = AuthUserRevokeRoleRequest { name: "ann".to_owned(), role: "app".to_owned() };
+    root.call::<_, AuthUserRevokeRoleResponse>("etcdserverpb.Auth/UserRevokeRole", revoke).await.unwrap();
+    // The follower applies these writes in several batches, between the two changes.
+    for _ in 0..8 {
+        root.call::<_, PutResponse>("etcdserverpb.KV/Put", put_request("app/key", vec![7; 500_000]))
+            .await
+            .unwrap();
+    }
+    let grant = AuthUserGrantRoleRequest { user: "ann".to_owned(), role: "app".to_owned() };
+    root.call::<_, AuthUserGrantRoleResponse>("etcdserverpb.Auth/UserGrantRole", grant).await.unwrap();
+    follower.signal(Signal::CONT);
+    for _ in 0..=8 {
+        assert_eq!(watch.expect().await.cancel_reason, "");
+    }
 }

@@ -27,6 +27,8 @@ pub(super) struct Watcher {
     pub(super) id: i64,
     /// Whether the changes of one revision may be in several responses.
     pub(super) accepts_fragments: bool,
+    /// Whether the watch may have started without the leader's state, so that a denial is not certain.
+    pub(super) is_unconfirmed: bool,
     /// The query for the next changes. Its position is always the start of a revision.
     query: WatchQuery,
     registration: Registration,
@@ -97,6 +99,7 @@ impl Watcher {
         Ok(Self {
             id,
             accepts_fragments: request.fragment,
+            is_unconfirmed: request.start_revision != 0,
             _memory: api
                 .client
                 .memory
