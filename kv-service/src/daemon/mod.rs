@@ -62,6 +62,7 @@ use crate::store::journal::{Journal, MAX_JOURNAL_BYTES};
 use crate::store::wall_clock::WallClock;
 use crate::store::{SharedAccess, Store};
 use crate::tasks::clock::ClusterClock;
+use crate::tasks::notifier::{MAX_RETAINED_BYTES, Notifier};
 use crate::tasks::retention::Quota;
 use crate::tasks::workers::Workers;
 use descriptors::ConnectionLimits;
@@ -165,7 +166,9 @@ fn shared_state(
     let clock = ClusterClock::new(host.clock(), journal.map(|journal| journal.clock().clone()));
     let quota = Quota::new(config.service.retention.quota);
     let activity = Arc::clone(memory.activity());
-    Shared { clock, quota, access, activity, workers, ..Shared::default() }
+    let watches =
+        Notifier::with_max_retained_bytes(Limit::cap_buffer(config.memory.limit, MAX_RETAINED_BYTES, 32));
+    Shared { clock, quota, watches, access, activity, workers, ..Shared::default() }
 }
 
 fn new_journal(host: &impl BackupHost, config: &NodeConfig, memory: &Memory) -> Journal {

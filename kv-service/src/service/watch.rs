@@ -192,7 +192,8 @@ impl Service {
         if query.revision == 0 {
             return Ok(PollOutcome::NoChanges(Position { revision: newest + 1, after: Vec::new() }, None));
         }
-        let Some(Changed { records, count, next }) = feed.changes(query) else {
+        let just_compacted = || self.watches().retained_history(query.revision)?.changes(query);
+        let Some(Changed { records, count, next }) = feed.changes(query).or_else(just_compacted) else {
             return Err(Refusal::Compacted { wanted: query.revision, oldest: feed.oldest_watchable() });
         };
         if count == 0 {

@@ -12,8 +12,22 @@ use tokio::sync::Notify;
 use super::keys::Keys;
 use super::{Feed, Position};
 
-/// The maximum number of history copies. Bounds memory use if the notifier cannot keep up with writes.
+/// Bounds memory use if the notifier cannot keep up with writes: there are more copies than this only while they hold less
+/// than [`MAX_SMALL_COPIES_BYTES`] together.
 const MAX_COPIES: usize = 16;
+const MAX_SMALL_COPIES_BYTES: u64 = 8 << 20;
+
+/// The approximate memory of a copy, besides the changes that only it holds.
+const COPY_COST_BYTES: u64 = 16 << 10;
+
+/// What a compaction has removed from the history.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Removed {
+    /// The oldest revision that was watchable afterwards.
+    pub(crate) before: u64,
+    /// The memory that a copy keeps allocated.
+    pub(crate) bytes: u64,
+}
 
 /// Copies of the history, taken just before recent compactions. Clones share the same state.
 #[derive(Clone, Debug, Default)]
@@ -27,8 +41,8 @@ pub(crate) struct Backlog {
 struct State {
     /// The first revision that the notifier has not fully processed, or `None` while it is idle.
     needed_from: Option<u64>,
-    /// Each copy, with the oldest watchable revision after its compaction. The oldest copy comes first.
-    copies: VecDeque<(Keys, u64)>,
+    /// The oldest copy comes first.
+    copies: VecDeque<(Keys, Removed)>,
 }
 
 impl Backlog {
@@ -75,8 +89,13 @@ impl Backlog {
     pub(super) fn compacted(&self, before: Keys, after: &Keys) {
         let mut state = self.state();
         let removed_changes = before.history_start() < after.history_start();
-        if removed_changes && state.needed_from.is_some() && state.copies.len() < MAX_COPIES {
-            state.copies.push_back((before.clone_history(), after.oldest_watchable()));
+        let bytes = COPY_COST_BYTES + before.history_bytes().saturating_sub(after.history_bytes());
+        let held: u64 = state.copies.iter().map(|(_, removed)| removed.bytes).sum();
+        let has_space = state.copies.len() < MAX_COPIES || held + bytes <= MAX_SMALL_COPIES_BYTES;
+        if removed_changes && state.needed_from.is_some() && has_space {
+            state
+                .copies
+                .push_back((before.clone_history(), Removed { before: after.oldest_watchable(), bytes }));
         }
     }
 
@@ -87,12 +106,11 @@ impl Backlog {
         state.copies.iter().map(|(keys, _)| keys).find(contains).map(|keys| feed.with_history(keys.clone()))
     }
 
-    /// Removes the copies whose changes all lie before `next`. Returns each as a variant of `feed`, with the oldest
-    /// revision that was watchable after its compaction.
-    pub(crate) fn take_visited(&self, feed: &Feed, next: &Position) -> Vec<(Feed, u64)> {
+    /// Removes the copies whose changes all lie before `next`. Returns each as a variant of `feed`.
+    pub(crate) fn take_visited(&self, feed: &Feed, next: &Position) -> Vec<(Feed, Removed)> {
         let mut state = self.state();
         let visited = state.copies.partition_point(|(keys, _)| keys.revision() < next.revision);
-        state.copies.drain(..visited).map(|(keys, oldest)| (feed.with_history(keys), oldest)).collect()
+        state.copies.drain(..visited).map(|(keys, removed)| (feed.with_history(keys), removed)).collect()
     }
 
     /// Reads up to 1,000 changes starting at `next`, and passes their keys and revisions to `visit`. Then advances

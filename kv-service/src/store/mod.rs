@@ -91,7 +91,7 @@ use raft_core::types::{EntryId, LogIndex};
 pub use access::{Access, Rights, SharedAccess};
 pub(crate) use activity::Activity;
 pub(crate) use alarms::{Alarm, AlarmKind, SharedAlarms};
-pub(crate) use backlog::Backlog;
+pub(crate) use backlog::{Backlog, Removed};
 pub(crate) use browsing::View;
 pub(crate) use builder::Builder;
 pub(crate) use entry::{

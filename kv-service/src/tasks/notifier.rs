@@ -38,7 +38,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::workers::Workers;
-use crate::store::{Backlog, Feed, Position, Store};
+use crate::store::{Backlog, Feed, Position, Removed, Store};
 use ranges::Ranges;
 
 /// The notifier goes idle after this much time without a watch.
@@ -47,8 +47,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long compacted changes stay in memory for a watch, and how recently that watch must have been up to date.
 const COMPACTION_GRACE: Duration = Duration::from_secs(1);
 
-/// The maximum number of compacted histories that are kept for watches.
-const MAX_RETAINED_HISTORIES: usize = 16;
+/// The most memory for compacted histories that are kept for watches. A memory limit can lower it.
+pub(crate) const MAX_RETAINED_BYTES: usize = 256 << 20;
 
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
@@ -69,6 +69,8 @@ struct Shared {
     /// Wakes the idle notifier when a watch has registered.
     wakeup: Notify,
     backlog: Backlog,
+    /// Replaces [`MAX_RETAINED_BYTES`].
+    max_retained_bytes: Option<usize>,
 }
 
 #[derive(Debug, Default)]
@@ -79,8 +81,15 @@ struct State {
     watches: BTreeMap<u64, Watch>,
     by_key: BTreeMap<Vec<u8>, BTreeSet<u64>>,
     ranges: Ranges,
-    /// Compacted histories that a watch has yet to read, oldest first, each with the time at which it is dropped.
-    retained: VecDeque<(Feed, Instant)>,
+    /// Compacted histories that a watch has yet to read, oldest first.
+    retained: VecDeque<Retained>,
+}
+
+#[derive(Debug)]
+struct Retained {
+    history: Feed,
+    removed: Removed,
+    until: Instant,
 }
 
 /// What the notifier knows about a watch.
@@ -155,6 +164,10 @@ impl Watch {
 }
 
 impl Notifier {
+    pub(crate) fn with_max_retained_bytes(bytes: usize) -> Self {
+        Self(Arc::new(Shared { max_retained_bytes: Some(bytes), ..Shared::default() }))
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         // A panic never leaves the state invalid, so a poisoned lock is safe to use.
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
@@ -176,6 +189,11 @@ impl Notifier {
         let position =
             |watch: &Watch| watch.waits_from.map_or(watch.woken_at, |from| from.max(next.revision));
         watches.values().map(position).filter(|revision| *revision >= oldest).min()
+    }
+
+    /// Like [`Registration::compacted_history`], for a long poll, which has no registration between its requests.
+    pub(crate) fn retained_history(&self, revision: u64) -> Option<Feed> {
+        self.state().retained_history(revision)
     }
 
     /// Pauses the notifier until the guard is dropped. The guard holds the current feed, which contains the changes that
@@ -336,23 +354,45 @@ impl Notifier {
                 .values_mut()
                 .for_each(|watch| watch.on_change(now, feed.revision(), |from| from.max(first)));
         }
-        for (history, oldest) in self.0.backlog.take_visited(feed, next) {
-            state.retain_if_unread(now, history, oldest);
+        let max_bytes = self.0.max_retained_bytes.unwrap_or(MAX_RETAINED_BYTES) as u64;
+        for (history, removed) in self.0.backlog.take_visited(feed, next) {
+            state.retain_if_unread(
+                now,
+                Retained { history, removed, until: now + COMPACTION_GRACE },
+                max_bytes,
+            );
         }
-        state.retained.retain(|(_, until)| *until > now);
+        state.retained.retain(|retained| retained.until > now);
         state.next.revision > feed.revision()
     }
 }
 
 impl State {
-    /// Keeps a history whose revisions before `oldest` were compacted, if a watch that keeps up has yet to read them.
-    fn retain_if_unread(&mut self, now: Instant, history: Feed, oldest: u64) {
+    fn retained_history(&self, revision: u64) -> Option<Feed> {
+        let mut histories = self.retained.iter().map(|retained| &retained.history);
+        histories
+            .find(|history| (history.oldest_watchable()..=history.revision()).contains(&revision))
+            .cloned()
+    }
+
+    /// Keeps a compacted history if a watch that keeps up has yet to read it. The oldest histories make way for it, so the
+    /// slowest watches are cancelled first.
+    fn retain_if_unread(&mut self, now: Instant, new: Retained, max_bytes: u64) {
         let needs_history = |watch: &Watch| {
             let keeps_up = watch.was_waiting_at.is_some_and(|at| now < at + COMPACTION_GRACE);
-            keeps_up && watch.waits_from.is_none() && watch.woken_at < oldest
+            keeps_up && watch.waits_from.is_none() && watch.woken_at < new.removed.before
         };
-        if self.retained.len() < MAX_RETAINED_HISTORIES && self.watches.values().any(needs_history) {
-            self.retained.push_back((history, now + COMPACTION_GRACE));
+        if self.watches.values().any(needs_history) {
+            self.retained.push_back(new);
+        } else {
+            // An older copy shares the changes that this compaction has removed, and would keep them allocated.
+            self.retained.clear();
+        }
+        let mut bytes: u64 = self.retained.iter().map(|retained| retained.removed.bytes).sum();
+        while bytes > max_bytes
+            && let Some(dropped) = self.retained.pop_front()
+        {
+            bytes -= dropped.removed.bytes;
         }
     }
 }
@@ -381,10 +421,7 @@ impl Registration {
     pub(crate) fn compacted_history(&self, feed: &Feed, revision: u64) -> Option<Feed> {
         let state = self.notifier.state();
         state.watches.get(&self.id)?.was_waiting_at?;
-        let mut retained = state.retained.iter().map(|(history, _)| history);
-        let found =
-            retained.find(|history| (history.oldest_watchable()..=history.revision()).contains(&revision));
-        found.cloned().or_else(|| self.notifier.0.backlog.find(feed, revision))
+        state.retained_history(revision).or_else(|| self.notifier.0.backlog.find(feed, revision))
     }
 
     /// Advances `revision`, which must be the watch's position, past revisions known not to affect the watched keys.

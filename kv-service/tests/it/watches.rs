@@ -6,10 +6,11 @@ use futures_util::{FutureExt, TryStreamExt};
 use kv_client::command::{KeyRange, Keys, Operation, Transaction};
 use kv_client::protocol::Refusal;
 use kv_client::{Cause, Client, Error, Problem, Update};
+use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::{Cluster, WAIT_TIMEOUT, env_number, kvctl};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, env_number, eventually, kvctl};
 use crate::load::Load;
 use crate::slow;
 
@@ -227,4 +228,30 @@ async fn timed_the_requests_of_dropped_watches_do_not_delay_other_watches() {
 #[tokio::test]
 async fn kvctl_refuses_to_watch_the_empty_key() {
     Cluster::start(1).kvctl(&["watch", ""]).await.fails(2, &["--prefix"]);
+}
+
+#[tokio::test]
+#[ignore = "timed: must run alone"]
+async fn timed_a_waiting_watch_gets_the_changes_that_its_node_applies_together_with_their_compaction() {
+    let cluster = Cluster::start(3);
+    let client = cluster.client_through(&[cluster.leader().await]);
+    let follower = cluster.follower().await;
+    let mut watch = cluster.client_through(&[follower]).watch("k").start().await.unwrap();
+    let node = &cluster.nodes[follower];
+    let writes = async {
+        eventually("the poll", async || (node.status().await?.store.watches > 0).then_some(())).await;
+        node.signal(Signal::STOP);
+        let mut revisions = Vec::new();
+        for _ in 0..10 {
+            revisions.push(client.put("k", "v").await.unwrap().revision);
+        }
+        client.compact(revisions[9]).await.unwrap();
+        node.signal(Signal::CONT);
+        revisions
+    };
+    let (first, revisions) = tokio::join!(next(&mut watch), writes);
+    assert_eq!(first.revision, revisions[0]);
+    for revision in &revisions[1..] {
+        assert_eq!(next(&mut watch).await.revision, *revision);
+    }
 }

@@ -79,3 +79,23 @@ async fn a_compacted_history_is_kept_briefly_and_only_for_a_watch_that_keeps_up(
     let feed = write_and_compact();
     assert!(live.compacted_history(&feed, 2).is_none() && notifier.state().retained.is_empty());
 }
+
+#[tokio::test(start_paused = true)]
+async fn compacted_histories_are_limited_by_their_size_and_not_by_their_number() {
+    const COMPACTIONS: u64 = 40;
+    for (value_bytes, is_spared) in [(10, true), (100_000, false)] {
+        let (notifier, inbox) = (Notifier::with_max_retained_bytes(1 << 20), Arc::<Inbox>::default());
+        let mut store = store_of_version_2().with_backlog(notifier.backlog());
+        let watch = notifier.register(&notifier.follow(&store), &WatchQuery::key(b"key"), &inbox, 0);
+        assert!(watch.wait_from(2));
+        let value = vec![7; value_bytes];
+        for revision in 2..2 + COMPACTIONS {
+            apply_at(&mut store, 0, &Command::Transaction(Transaction::of(Operation::put(b"key", &value))));
+            apply_at(&mut store, 0, &Command::Compact { revision });
+        }
+        let feed = store.history_feed();
+        while !notifier.match_next_changes(&feed) {}
+        let has_all = (2..=COMPACTIONS).all(|revision| watch.compacted_history(&feed, revision).is_some());
+        assert_eq!(has_all, is_spared, "{value_bytes} bytes");
+    }
+}
