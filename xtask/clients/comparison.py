@@ -113,7 +113,11 @@ class Comparison:
     def watch(self):
         """Watches keys while they change, and compares the events."""
         request = self.requests.watch()
-        addresses = [self.etcd.address, self.random.choice(self.nodes).address]
+        node = self.random.choice(self.nodes)
+        if request.get("start_revision"):
+            # Such a watch starts from the node's own state, which may be before the last write or compaction.
+            node.call("kv/range", {"key": b"a"})
+        addresses = [self.etcd.address, node.address]
         watches = [self.protocol.Watch(address, [{"create_request": request}]) for address in addresses]
         created = [comparable("watch", watch.next()) for watch in watches]
         self.compare("watch", request, *created)
