@@ -15,5 +15,5 @@ mod ui;
 mod websocket;
 
 pub(super) use connection::{Sniffed, Version, serve, serve_with};
-pub(crate) use http2::{Resources, await_request};
+pub(crate) use http2::{Resources, await_request, read_more};
 pub(super) use shedding::refuse_while_starting;

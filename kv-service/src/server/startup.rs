@@ -18,14 +18,14 @@ use kv_client::protocol::{HelloRefusal, PREAMBLE, ServerHello, encode_head};
 use raft_net::connector::{Accepted, BoxStream, Listener};
 use raft_net::frame::WriteBuffer;
 use serde_json::json;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
 use super::close::close_gracefully;
 use super::error::ConnectionError;
 use super::handshake::{Protocol, detect_protocol};
-use super::http::await_request;
+use super::http::{await_request, read_more};
 use super::rpc::body::Incoming;
 use super::rpc::framing::Encoding;
 use super::rpc::responses::{Outgoing, text};
@@ -203,13 +203,6 @@ async fn answer(
     stream.write_all_buf(&mut out).await?;
     close_gracefully(stream).await;
     Ok(())
-}
-
-async fn read_more(stream: &mut BoxStream, bytes: &mut BytesMut) -> io::Result<()> {
-    match stream.read_buf(bytes).await? {
-        0 => Err(io::ErrorKind::UnexpectedEof.into()),
-        _ => Ok(()),
-    }
 }
 
 fn respond(request: &Request<Incoming>, reason: String) -> Response<Outgoing> {

@@ -52,9 +52,15 @@ pub(crate) async fn await_request(stream: &mut BoxStream, bytes: &mut BytesMut) 
         if bytes.len() > MAX_BYTES {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        if stream.read_buf(bytes).await? == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
+        read_more(stream, bytes).await?;
+    }
+}
+
+/// Appends the connection's next bytes to `bytes`. The end of the connection is an error.
+pub(crate) async fn read_more(stream: &mut BoxStream, bytes: &mut BytesMut) -> io::Result<()> {
+    match stream.read_buf(bytes).await? {
+        0 => Err(io::ErrorKind::UnexpectedEof.into()),
+        _ => Ok(()),
     }
 }
 
