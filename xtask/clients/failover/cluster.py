@@ -1,14 +1,18 @@
 """The cluster of the failover tests: three members with mutual TLS, each in its own network namespace."""
 
+import argparse
 import contextlib
 import functools
+import os
 import pathlib
 import subprocess
-from collections.abc import Sequence
+import sys
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from bench.cluster import Certificates, Cluster, Process, Store
 from failover.callers import LARGE_KEY, LARGE_VALUE, PREFIX, GrpcClient
+from harness import machines
 from harness.json_client import Failure
 from harness.machines import Machine
 
@@ -29,6 +33,18 @@ class Network:
         self.production_flags = [f"--backup-to={scratch}/backup", "--memory-limit=512MiB"]
         # etcd's default tokens end a new watch by chance, if its member has yet to apply the login.
         self.jwt_flags = [f"--auth-token=jwt,priv-key={self.tls.key},sign-method=ES256,ttl=1h"]
+
+
+@contextlib.contextmanager
+def private_network(parser: argparse.ArgumentParser) -> Iterator[tuple[Network, argparse.Namespace]]:
+    """Restarts the test in its own namespaces. Yields their network, and the options of `parser` with `--logs`."""
+    parser.add_argument("--logs", type=pathlib.Path, required=True, help="the parent of the log directories")
+    # Child processes only call exec, so gRPC need not prepare for a fork.
+    os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
+    with machines.network() as scratch:
+        options = parser.parse_args(sys.argv[2:])
+        options.logs.mkdir(parents=True, exist_ok=True)
+        yield Network(scratch), options
 
 
 class SecureCluster(Cluster):

@@ -8,7 +8,6 @@ import collections
 import contextlib
 import functools
 import http.client
-import os
 import pathlib
 import shutil
 import signal
@@ -21,8 +20,7 @@ from collections.abc import Iterator, Sequence
 from bench.api_server import NAMESPACE, ApiServer
 from bench.cluster import LIMIT, Cluster
 from failover.callers import Callers, Step, random_name
-from failover.cluster import KVD, Network, SecureCluster
-from harness import machines
+from failover.cluster import KVD, Network, SecureCluster, private_network
 
 FAULTS = ("killed", "frozen", "blackholed", "stopped", "transferred")
 API_SERVER_ROUNDS = 3
@@ -153,22 +151,15 @@ def api_server_survives(cluster: ProductionCluster, server: ApiServer, fault: st
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, required=True, help="repetitions of each fault")
-    parser.add_argument("--logs", type=pathlib.Path, required=True, help="the parent of the log directory")
-    # Child processes only call exec, so gRPC need not prepare for a fork.
-    os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
-    with machines.network() as scratch:
-        options = parser.parse_args(sys.argv[2:])
-        options.logs.mkdir(exist_ok=True)
-        network = Network(scratch)
-        with ProductionCluster(network, options.logs) as cluster:
-            print(f"a failure leaves the logs in {cluster.logs}")
-            cluster.enable_authentication()
-            print("etcd clients:")
-            results = [etcd_clients_survive(cluster, fault) for fault in FAULTS * options.rounds]
-            print(f"Kubernetes API server on {API_SERVER_MEMBER}:")
-            server = ApiServer("kube-apiserver", cluster, network.root_tls, [API_SERVER_MEMBER])
-            for fault in FAULTS * min(options.rounds, API_SERVER_ROUNDS):
-                results.append(api_server_survives(cluster, server, fault))
+    with private_network(parser) as (network, options), ProductionCluster(network, options.logs) as cluster:
+        print(f"a failure leaves the logs in {cluster.logs}")
+        cluster.enable_authentication()
+        print("etcd clients:")
+        results = [etcd_clients_survive(cluster, fault) for fault in FAULTS * options.rounds]
+        print(f"Kubernetes API server on {API_SERVER_MEMBER}:")
+        server = ApiServer("kube-apiserver", cluster, network.root_tls, [API_SERVER_MEMBER])
+        for fault in FAULTS * min(options.rounds, API_SERVER_ROUNDS):
+            results.append(api_server_survives(cluster, server, fault))
     print(f"{sum(results)} of {len(results)} leader changes caused no error")
     if not all(results):
         return 1

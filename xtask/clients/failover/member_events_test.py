@@ -14,12 +14,11 @@ from collections.abc import Sequence
 from bench.api_server import ApiServer
 from bench.cluster import Store
 from failover.callers import PREFIX, swap
-from failover.cluster import ETCD, KVD, Network, SecureCluster
+from failover.cluster import ETCD, KVD, Network, SecureCluster, private_network
 from failover.go_clients import Etcdctl, Kubernetes, run
 from failover.observer import Harm, Observer
 from failover.patroni_pair import Patroni
 from failover.sticky_client import TTL, StickyClient
-from harness import machines
 
 AFFECTED, OTHERS = "n1", ("n2", "n3")
 ALL = (AFFECTED, *OTHERS)
@@ -199,16 +198,12 @@ def compare(etcd: dict[str, Outcome], kvd: dict[str, Outcome]) -> int:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--event", action="append", choices=EVENTS, help="run this event [default: all]")
-    parser.add_argument("--logs", type=pathlib.Path, required=True, help="the parent of the log directory")
-    # Child processes only call exec, so gRPC need not prepare for a fork.
-    os.environ.update(EARLY_SNAPSHOTS, GRPC_ENABLE_FORK_SUPPORT="0")
-    with machines.network() as scratch:
-        options = parser.parse_args(sys.argv[2:])
+    os.environ.update(EARLY_SNAPSHOTS)
+    with private_network(parser) as (network, options):
         logs = options.logs / "events"
         shutil.rmtree(logs, ignore_errors=True)
         logs.mkdir(parents=True)
         print(f"a failure leaves the logs in {logs}")
-        network = Network(scratch)
         events = [event for event in EVENTS if event in (options.event or EVENTS)]
         excess = compare(*(run_events(network, logs, store, events) for store in (ETCD, KVD)))
     print(f"kvd caused {excess} kinds of harm that etcd did not")

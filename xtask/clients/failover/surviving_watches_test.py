@@ -6,15 +6,13 @@ after certain errors of that login.
 
 import argparse
 import collections
-import os
 import pathlib
 import shutil
 import sys
 
 from failover.callers import PREFIX, random_name
-from failover.cluster import ETCD, KVD, Network, SecureCluster
+from failover.cluster import ETCD, KVD, Network, SecureCluster, private_network
 from failover.go_clients import Stream, run, timeouts
-from harness import machines
 
 KEY = PREFIX + b"watched"
 PATIENT = timeouts(60)
@@ -88,13 +86,7 @@ def survive(network: Network, logs: pathlib.Path) -> bool:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, required=True, help="the number of migrations and restores")
-    parser.add_argument("--logs", type=pathlib.Path, required=True, help="the parent of the log directories")
-    # Child processes only call exec, so gRPC need not prepare for a fork.
-    os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
-    with machines.network() as scratch:
-        options = parser.parse_args(sys.argv[2:])
-        options.logs.mkdir(exist_ok=True)
-        network = Network(scratch)
+    with private_network(parser) as (network, options):
         print("a migration and a restore:")
         results = [survive(network, options.logs) for _ in range(options.rounds)]
     print(f"{sum(results)} of {len(results)} rounds ended no watch")
