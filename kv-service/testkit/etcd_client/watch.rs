@@ -1,4 +1,4 @@
-//! A stream of watches. It merges fragments and resumes watches as `client/v3/watch.go` of etcd does, or optionally
+//! A stream of watches. It merges fragments and resumes watches as etcd's `client/v3/watch.go` does, or optionally
 //! resumes after the header's revision, as Cilium and flannel do.
 
 use std::collections::{BTreeMap, VecDeque};

@@ -15,7 +15,7 @@ CONFIG_MAPS = f"{NAMESPACE}/configmaps"
 
 
 def timeouts(seconds: int) -> list[str]:
-    """The flags of etcdctl for the deadlines of its login and its request."""
+    """The etcdctl flags for the deadlines of its login and its request."""
     return [f"--dial-timeout={seconds}s", f"--command-timeout={seconds}s"]
 
 

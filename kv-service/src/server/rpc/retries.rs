@@ -6,7 +6,7 @@
 //! |---|---|
 //! | a read | `Unavailable` |
 //! | a write or a login | only [`not_started`] |
-//! | a watch | `Unavailable`, unless the text is etcd's "no leader", or the login before it failed with any text of etcd's |
+//! | a watch | `Unavailable`, unless the text is etcd's "no leader", or the login before it failed with any etcd error text |
 //!
 //! Invariant (repeatable means no effect): the node sends [`not_started`] only for a call that has changed nothing.
 
