@@ -51,8 +51,9 @@ pub struct Options {
     /// peer that is at most this many entries behind the snapshot can catch up from the log. If these entries
     /// take more than `max_lag_bytes`, compaction keeps fewer.
     ///
-    /// With the default value, compaction also keeps all entries after the second-newest snapshot. They are on disk in
-    /// any case, in case the newest snapshot becomes corrupt.
+    /// With the default value, a [`Driver`](crate::Driver) keeps more entries if they follow the second-newest snapshot
+    /// and are together no larger than the newest one. They are on disk anyway, in case that snapshot becomes corrupt.
+    /// Any other value is exact.
     pub retained_entries: u64,
     /// A leader keeps the entries that a reachable peer still needs, as long as the peer is less than this many
     /// bytes behind the second-newest snapshot. For example, while a peer installs a snapshot, the leader keeps
@@ -132,7 +133,7 @@ pub enum OptionsError {
 }
 
 impl Options {
-    /// Whether compaction keeps the entries after the second-newest snapshot.
+    /// Whether compaction may keep more entries, back to the second-newest snapshot.
     pub(crate) const fn retains_previous_interval(&self) -> bool {
         self.retained_entries == DEFAULT_RETAINED_ENTRIES
     }

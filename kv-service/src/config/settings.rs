@@ -100,7 +100,7 @@ pub struct Settings {
     #[arg(long, env = "KV_SNAPSHOT_EVERY", value_name = "ENTRIES", default_value_t = 1024, help_heading = STORAGE)]
     pub snapshot_every: u64,
     /// Number of Raft log entries to keep before the latest snapshot, so that slow followers can catch up from the log.
-    /// Capped at about 1 GiB. With the default, a running node also keeps all entries since the previous snapshot
+    /// Capped at about 1 GiB. With the default, a running node keeps more, up to the size of that snapshot
     #[arg(long, env = "KV_LOG_RETAIN", value_name = "ENTRIES", default_value_t = 8192, help_heading = STORAGE)]
     pub log_retain: u64,
     /// Size of a Raft log segment file, capped at an eighth of the disk

@@ -10,7 +10,7 @@ use crate::types::LogIndex;
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 const MAX_RETRY_DOUBLINGS: u64 = 6;
 
-/// A snapshot is outdated once the entries applied after it exceed `Schedule::limit() / OUTDATED_DIVISOR` bytes.
+/// No snapshot is outdated before the entries after it exceed [`SnapshotPolicy::every_bytes`] divided by this.
 const OUTDATED_DIVISOR: u64 = 16;
 
 /// Tracks log growth since the last snapshot, and any pending snapshot write.
@@ -110,7 +110,11 @@ impl Schedule {
     /// Whether a peer should wait for a new snapshot instead of receiving the newest one. False after a failed
     /// snapshot, because the next attempt can fail too.
     pub(super) fn is_outdated(&self) -> bool {
-        self.failures == 0 && self.unsaved_bytes + self.applied_bytes > self.limit() / OUTDATED_DIVISOR
+        // Writing a snapshot takes about as long as sending as many bytes of entries. The added half keeps a large store
+        // from requesting a second snapshot while it writes the regular one.
+        let break_even = self.snapshot_bytes + self.snapshot_bytes / 2;
+        let threshold = break_even.max(self.policy.every_bytes as u64 / OUTDATED_DIVISOR);
+        self.failures == 0 && self.unsaved_bytes + self.applied_bytes > threshold
     }
 
     /// Whether a snapshot is due at the applied index `applied`.

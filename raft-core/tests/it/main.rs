@@ -7,6 +7,7 @@
 
 mod applications;
 mod cache;
+mod catch_up_cost;
 mod compat;
 mod connectivity;
 mod corruption;

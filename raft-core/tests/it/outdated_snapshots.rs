@@ -9,9 +9,10 @@ use raft_core::Input;
 use raft_core::block::ROW_BYTES;
 use raft_core::driver::SnapshotPolicy;
 
+use crate::support::ledger::transient;
 use crate::support::{DriverNode, HEARTBEAT, Network, Settings, id, matched};
 
-/// With these settings, a snapshot of 16,000 bytes is outdated after 1,000 bytes of entries.
+/// With these settings, a small snapshot is outdated after 1,000 bytes of entries.
 fn settings() -> Settings {
     Settings { policy: SnapshotPolicy { every_bytes: 16_000, alignment: 1 }, ..Settings::default() }
 }
@@ -19,12 +20,16 @@ fn settings() -> Settings {
 /// Node 3 is cut off, and has only the entries through 2. The other nodes have a snapshot through entry 3.
 /// Entry 4 is a command of length `bytes`.
 fn cluster_with_entries_after_the_snapshot(bytes: usize) -> Network<DriverNode> {
+    cluster_after_commands([transient(16_000), transient(bytes)])
+}
+
+fn cluster_after_commands(commands: [String; 2]) -> Network<DriverNode> {
     let mut cluster = Network::with_settings(3, settings());
     cluster.elect(1);
     cluster.isolate(3);
     cluster.heartbeats(1, 6);
-    for bytes in [16_000, bytes] {
-        cluster.node(1).proposes(&"x".repeat(bytes));
+    for command in commands {
+        cluster.node(1).proposes(&command);
         cluster.heartbeats(1, 6);
     }
     assert_eq!(snapshot_indexes(&mut cluster), [3, 3, 0], "a silent peer causes no snapshot");
@@ -45,6 +50,18 @@ fn a_member_gets_a_new_snapshot_only_if_many_entries_follow_the_newest_one() {
         assert_eq!(snapshot_indexes(&mut cluster), [last; 3]);
         assert_eq!(cluster.node(3).commands(), cluster.node(1).commands());
     }
+}
+
+#[test]
+fn a_large_snapshot_is_sent_without_waiting_even_while_the_next_one_is_written() {
+    let mut cluster = cluster_after_commands(["x".repeat(100_000), transient(90_000)]);
+    cluster.node(1).snapshots_stall = true;
+    cluster.node(1).proposes(&transient(30_000));
+    cluster.heartbeats(1, 2);
+    assert_eq!(cluster.node(1).snapshots.pending(), 1);
+    cluster.heal();
+    cluster.heartbeats(1, 4);
+    assert_eq!((cluster.node(1).applied(), cluster.node(3).applied()), (5, 5), "no snapshot was requested");
 }
 
 /// The leader's log stalls, so the leader applies the request in one batch with the entries around it.
@@ -71,7 +88,7 @@ fn a_member_waits_for_one_slow_snapshot_even_if_that_is_outdated_too() {
     cluster.node(1).snapshots_stall = true;
     cluster.heal();
     cluster.heartbeats(1, 20);
-    cluster.node(1).proposes(&"x".repeat(4_000));
+    cluster.node(1).proposes(&transient(4_000));
     cluster.heartbeats(1, 1);
     assert_eq!(snapshot_indexes(&mut cluster), [3, 5, 0]);
     cluster.node(1).snapshots_stall = false;
@@ -110,7 +127,7 @@ fn a_member_that_is_writing_a_snapshot_also_takes_the_requested_one() {
     let mut cluster = cluster_with_entries_after_the_snapshot(2_000);
     cluster.node(2).snapshots_stall = true;
     for bytes in [16_000, 4_000] {
-        cluster.node(1).proposes(&"x".repeat(bytes));
+        cluster.node(1).proposes(&transient(bytes));
         cluster.heartbeats(1, 2);
     }
     cluster.heal();

@@ -73,16 +73,6 @@ fn base_after_next_snapshot(node: &mut Peer) -> u64 {
 }
 
 #[test]
-fn by_default_the_entries_after_the_older_snapshot_are_kept_while_there_is_space() {
-    let mut node = Peer::with_log(&[1]).with_options(Options { retained_entries: 8192, ..options() });
-    assert_eq!(base_after_next_snapshot(&mut node), 1, "a peer with an empty log still gets the snapshot");
-    assert_eq!(base_after_next_snapshot(&mut node), 10_001);
-    assert_eq!(base_after_next_snapshot(&mut node), 20_001);
-    node.step(Input::DiskFull(true));
-    assert_eq!(node.raft.status().base, entry(2, 30_001));
-}
-
-#[test]
 fn any_other_number_of_retained_entries_is_exact() {
     let mut node = Peer::with_log(&[1]).with_options(Options { retained_entries: 9000, ..options() });
     assert_eq!(base_after_next_snapshot(&mut node), 1001);

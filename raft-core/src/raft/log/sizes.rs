@@ -1,5 +1,5 @@
-//! Estimates the size of the log after a given index, to within about 1 MiB. A leader uses the estimate to
-//! measure how far a peer is behind.
+//! Estimates the size of the log after a given index, to within [`SAMPLE_BYTES`] plus one block. The estimate
+//! tells how far a peer is behind, and limits the entries that compaction retains.
 //!
 //! The result does not include entries that were appended before the node's last start.
 
@@ -8,7 +8,10 @@ use std::collections::VecDeque;
 use crate::types::LogIndex;
 
 /// The minimum number of appended bytes between two samples in `LogSizes::samples`.
-const SAMPLE_BYTES: u64 = 1 << 20;
+const SAMPLE_BYTES: u64 = 64 << 10;
+
+/// What [`LogSizes::earliest_within`] adds to its limit.
+const TOLERANCE_BYTES: u64 = 1 << 20;
 
 /// The sizes of the entries in a log.
 #[derive(Clone, Debug, Default)]
@@ -49,14 +52,23 @@ impl LogSizes {
         self.total - before
     }
 
-    /// The earliest index `i` such that the entries in `(i, through]` fit in `bytes`. Their actual size may exceed
-    /// `bytes` by up to twice [`SAMPLE_BYTES`].
+    /// The earliest index `i` such that the entries in `(i, through]` fit in about `bytes`, or up to
+    /// [`TOLERANCE_BYTES`] more. Entries from before the node's last start count as empty.
     pub(crate) fn earliest_within(&self, through: LogIndex, bytes: u64) -> LogIndex {
         let end = self.total - self.bytes_after(through);
-        match end.checked_sub(bytes.saturating_add(SAMPLE_BYTES)) {
+        match end.checked_sub(bytes.saturating_add(TOLERANCE_BYTES)) {
             Some(start) => self.samples[self.samples.partition_point(|(_, total)| *total < start)].0,
             None => LogIndex::ZERO,
         }
+    }
+
+    /// The earliest index `i` such that the entries in `(i, through]` are known to fit in `bytes`. That range excludes
+    /// all entries from before the node's last start, and the first block since then.
+    pub(crate) fn earliest_surely_within(&self, through: LogIndex, bytes: u64) -> LogIndex {
+        let last = self.samples.partition_point(|(index, _)| *index < through);
+        let end = self.samples.get(last).map_or(self.total, |(_, total)| *total);
+        let first = self.samples.partition_point(|(_, total)| total.saturating_add(bytes) < end);
+        self.samples.get(first).map_or(through, |(index, _)| through.min(*index))
     }
 }
 
@@ -64,19 +76,37 @@ impl LogSizes {
 mod tests {
     use super::*;
 
+    const HALF: u64 = SAMPLE_BYTES / 2;
+
     #[test]
     fn bytes_are_counted_from_the_sample_before_the_index() {
         let mut sizes = LogSizes::default();
         for index in 1..=10 {
-            sizes.append(LogIndex(index), 1 << 19);
+            sizes.append(LogIndex(index), HALF as usize);
         }
-        assert_eq!(sizes.bytes_after(LogIndex(0)), 5 << 20);
-        assert_eq!(sizes.bytes_after(LogIndex(7)), 3 << 19);
-        assert_eq!(sizes.bytes_after(LogIndex(10)), 1 << 19);
+        assert_eq!(sizes.bytes_after(LogIndex(0)), 10 * HALF);
+        assert_eq!(sizes.bytes_after(LogIndex(7)), 3 * HALF);
+        assert_eq!(sizes.bytes_after(LogIndex(10)), HALF);
         sizes.truncate(LogIndex(9));
         sizes.compact(LogIndex(5));
-        assert_eq!(sizes.bytes_after(LogIndex(5)), 1 << 20);
-        sizes.append(LogIndex(9), 1 << 20);
-        assert_eq!(sizes.bytes_after(LogIndex(7)), 1 << 20);
+        assert_eq!(sizes.bytes_after(LogIndex(5)), 2 * HALF);
+        sizes.append(LogIndex(9), 2 * HALF as usize);
+        assert_eq!(sizes.bytes_after(LogIndex(7)), 2 * HALF);
+    }
+
+    #[test]
+    fn a_sure_limit_is_never_exceeded_and_excludes_entries_of_unknown_size() {
+        let mut sizes = LogSizes::default();
+        assert_eq!(sizes.earliest_surely_within(LogIndex(100), u64::MAX), LogIndex(100));
+        for index in 101..=120 {
+            sizes.append(LogIndex(index), HALF as usize);
+        }
+        for through in 101..=120 {
+            assert_eq!(sizes.earliest_surely_within(LogIndex(through), u64::MAX), LogIndex(101));
+            for entries in 0..through - 101 {
+                let kept = through - sizes.earliest_surely_within(LogIndex(through), entries * HALF).0;
+                assert!(kept <= entries && entries <= kept + 2, "{kept} of {entries} through {through}");
+            }
+        }
     }
 }

@@ -50,8 +50,10 @@ impl Server {
         if !self.options.retains_previous_interval() {
             return configured;
         }
-        // Dropping the very first entry makes a new member start from the snapshot instead of the whole log.
-        configured.min(self.previous_snapshot.max(LogIndex(1)))
+        // A peer that lacks more than the snapshot's size is better served by the snapshot. This range never includes
+        // the log's first entry, so a new member starts from the snapshot too.
+        let cheaper_than_snapshot = self.sizes.earliest_surely_within(covered, self.snapshot_bytes);
+        configured.min(self.previous_snapshot.max(cheaper_than_snapshot))
     }
 
     /// Removes entries that the newest snapshot covers, except for the retained ones and those after `needed_after`.

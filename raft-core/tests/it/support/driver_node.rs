@@ -218,6 +218,11 @@ impl DriverNode {
         self.wire.take_messages()
     }
 
+    /// The size of the entries and snapshots that the node has received since its start.
+    pub(crate) fn received_bytes(&self) -> u64 {
+        self.wire.received_bytes()
+    }
+
     /// The cluster and the configuration that the driver has passed to the transport.
     pub(crate) fn transport_settings(&self) -> (Option<ClusterId>, Option<Arc<Configuration>>) {
         self.wire.settings()

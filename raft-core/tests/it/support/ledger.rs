@@ -19,6 +19,17 @@ pub(crate) const COSTLY: &str = "costly";
 /// `Ledger` requests a background thread for this command, and then panics.
 pub(crate) const PANIC: &str = "panic";
 
+/// `Ledger` does not record a command that starts with this, so the command enlarges the log but not the snapshot.
+const TRANSIENT: &str = "~";
+
+/// A command of length `bytes` that `Ledger` does not record.
+pub(crate) fn transient(bytes: usize) -> String {
+    TRANSIENT.repeat(bytes)
+}
+
+/// This command removes all recorded commands.
+pub(crate) const CLEAR: &str = "clear";
+
 /// Records all commands in order. The reply to an entry is the number of commands applied so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Ledger {
@@ -37,7 +48,9 @@ impl StateMachine for Ledger {
             if entry.payload == NO_REPLY.as_bytes() {
                 continue;
             }
-            if entry.kind == EntryKind::Normal {
+            if entry.payload == CLEAR.as_bytes() {
+                self.commands.clear();
+            } else if entry.kind == EntryKind::Normal && !entry.payload.starts_with(TRANSIENT.as_bytes()) {
                 self.commands.push(String::from_utf8(entry.payload.to_vec())?);
             }
             replies.push(self.commands.len());

@@ -28,6 +28,8 @@ struct Queued {
     inbound_peers: BTreeSet<u64>,
     /// Peers whose queues are full.
     unavailable: BTreeSet<u64>,
+    /// The size of the entries and snapshots that were delivered to this node.
+    received_bytes: u64,
 }
 
 /// A transport that queues everything until the test delivers it.
@@ -48,6 +50,10 @@ impl Wire {
     /// The messages that the node has sent since the last call.
     pub(crate) fn take_messages(&self) -> Vec<(u64, Message)> {
         std::mem::take(&mut self.queued().messages)
+    }
+
+    pub(crate) fn received_bytes(&self) -> u64 {
+        self.queued().received_bytes
     }
 
     /// The cluster and the configuration that the node has passed to the transport.
@@ -170,6 +176,11 @@ impl Connections {
             }
             return;
         }
+        if let Message::AppendEntries(append) = &message {
+            let bytes: usize =
+                append.blocks.iter().map(|block| block.table().len() + block.payload().len()).sum();
+            self.wires[&to].queued().received_bytes += bytes as u64;
+        }
         self.events.push((to, TransportEvent::Message { from: id(from), message }));
     }
 
@@ -214,6 +225,7 @@ impl Connections {
         let broken = self.cut.contains(&(from, to));
         let complete = !broken && copy_missing_chunks(&offer.info, &mut *source, &mut *sink).is_ok();
         drop(sink);
+        self.wires[&to].queued().received_bytes += if complete { offer.info.length } else { 0 };
         let info = offer.info.clone();
         self.events.push((to, TransportEvent::SnapshotReceived { from: id(from), offer, complete }));
         self.report_snapshot_sent(from, to, info, complete);
