@@ -180,6 +180,15 @@ pub trait File: Send + Sync + 'static {
         None
     }
 
+    /// Opens a second handle to this file whose [`read_exact_at`](Self::read_exact_at) bypasses the page cache, or
+    /// returns `None` if that is unsupported. A read may fail unless its offset, length and address are multiples of 4096.
+    fn open_direct_reader(&self) -> Option<Self>
+    where
+        Self: Sized,
+    {
+        None
+    }
+
     /// Changes the length of the file. New bytes are zero.
     ///
     /// # Errors

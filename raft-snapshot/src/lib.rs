@@ -14,6 +14,7 @@
 mod compat;
 mod directory;
 mod error;
+mod extent;
 mod file_error;
 mod format;
 mod inbox;

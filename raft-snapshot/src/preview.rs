@@ -12,7 +12,7 @@ use crate::name::Name;
 use crate::options::Options;
 use crate::read_ahead::ReadAhead;
 use crate::reader::BodyReader;
-use crate::scan::Verified;
+use crate::scan::{ReadMode, Verified};
 
 /// Proof that a snapshot file is durable and intact. [`SnapshotFiles::look_with`](crate::SnapshotFiles::look_with) then
 /// need not read the file again.
@@ -43,8 +43,8 @@ pub fn load_newest<F: Fs, T>(
     file.sync_data().ok()?;
     file.drop_cache().ok()?;
     let (sender, verified) = channel();
-    let body = BodyReader::from_file(path, Arc::new(file), options.state_version);
-    let mut body = ReadAhead::new(Box::new(body.report_to(sender, options.chunk_bytes)));
+    let body = BodyReader::from_file(path, Arc::new(file), ReadMode::Direct, options.state_version);
+    let mut body = ReadAhead::new(body.report_to(sender, options.chunk_bytes));
     let loaded = load(&mut body)?;
     io::copy(&mut body, &mut io::sink()).ok()?;
     let verified = verified.try_recv().ok()?.check_name(last).ok()?;
@@ -57,8 +57,8 @@ pub fn load_newest<F: Fs, T>(
 pub fn preview<F: Fs>(dir: &Path, fs: &F, options: Options) -> Option<(EntryId, Box<dyn Read + Send>)> {
     let (last, path) = newest(dir, fs)?;
     let file = Arc::new(fs.open(&path, false).ok()?);
-    let body = BodyReader::from_file(path, file, options.state_version);
-    Some((last, Box::new(ReadAhead::new(Box::new(body)))))
+    let body = BodyReader::from_file(path, file, ReadMode::Buffered, options.state_version);
+    Some((last, Box::new(ReadAhead::new(body))))
 }
 
 /// The same as [`preview`].

@@ -1,74 +1,70 @@
 //! Reads and verifies a snapshot on a background thread, while the state machine decodes the data already read.
 
-use std::io::{self, Cursor, Read};
-use std::sync::mpsc::{Receiver, sync_channel};
-use std::thread;
+use std::io::{self, Read};
+use std::sync::mpsc::{Receiver, Sender, channel, sync_channel};
+use std::{mem, thread};
 
-const PART_BYTES: usize = 256 << 10;
-const MAX_QUEUED_PARTS: usize = 8;
+use raft_core::fs::File;
+
+use crate::extent::Extent;
+use crate::reader::BodyReader;
+
+const MAX_QUEUED_EXTENTS: usize = 2;
 
 /// A prefetching reader. Its thread starts on the first read and exits soon after the reader is dropped.
-pub(crate) struct ReadAhead {
-    source: Option<Box<dyn Read + Send>>,
-    /// Receives the parts of the snapshot that the thread has read. An empty part marks EOF.
-    parts: Option<Receiver<io::Result<Vec<u8>>>>,
-    part: Cursor<Vec<u8>>,
+pub(crate) struct ReadAhead<F> {
+    source: Option<BodyReader<F>>,
+    channels: Option<Channels>,
+    extent: Extent,
     has_ended: bool,
 }
 
-impl ReadAhead {
-    pub(crate) fn new(source: Box<dyn Read + Send>) -> Self {
-        Self { source: Some(source), parts: None, part: Cursor::default(), has_ended: false }
+/// The same few buffers circulate between the two threads.
+struct Channels {
+    /// An empty extent marks EOF.
+    filled: Receiver<io::Result<Extent>>,
+    emptied: Sender<Extent>,
+}
+
+impl<F: File> ReadAhead<F> {
+    pub(crate) fn new(source: BodyReader<F>) -> Self {
+        Self { source: Some(source), channels: None, extent: Extent::default(), has_ended: false }
     }
 
-    fn next_part(&mut self) -> io::Result<Vec<u8>> {
-        if let Some(mut source) = self.source.take() {
-            let (sender, parts) = sync_channel(MAX_QUEUED_PARTS);
-            thread::Builder::new().name("raft-snap-read".into()).spawn(move || {
-                loop {
-                    let mut part = Vec::with_capacity(PART_BYTES);
-                    let read = source.by_ref().take(PART_BYTES as u64).read_to_end(&mut part);
-                    let has_more = matches!(read, Ok(1..));
-                    if sender.send(read.map(|_| part)).is_err() || !has_more {
-                        break;
-                    }
-                }
-            })?;
-            self.parts = Some(parts);
+    fn next_extent(&mut self) -> io::Result<Extent> {
+        if let Some(source) = self.source.take() {
+            self.channels = Some(spawn(source)?);
         }
-        let part = self.parts.as_ref().and_then(|parts| parts.recv().ok());
-        part.unwrap_or_else(|| Err(io::Error::other("an earlier read of the snapshot failed")))
+        let next = self.channels.as_ref().and_then(|channels| {
+            drop(channels.emptied.send(mem::take(&mut self.extent)));
+            channels.filled.recv().ok()
+        });
+        next.unwrap_or_else(|| Err(io::Error::other("an earlier read of the snapshot failed")))
     }
 }
 
-impl Read for ReadAhead {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.part.position() == self.part.get_ref().len() as u64 && !self.has_ended {
-            self.part = Cursor::new(self.next_part()?);
-            self.has_ended = self.part.get_ref().is_empty();
-        }
-        self.part.read(buffer)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_bytes_arrive_in_order_and_an_error_never_looks_like_the_end() {
-        struct Broken;
-        impl Read for Broken {
-            fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
-                Err(io::ErrorKind::InvalidData.into())
+fn spawn(mut source: BodyReader<impl File>) -> io::Result<Channels> {
+    let (sender, filled) = sync_channel(MAX_QUEUED_EXTENTS);
+    let (emptied, reusable) = channel();
+    thread::Builder::new().name("raft-snap-read".into()).spawn(move || {
+        loop {
+            let mut extent: Extent = reusable.try_recv().unwrap_or_default();
+            let read = source.read_next(&mut extent);
+            let has_more = read.is_ok() && !extent.is_empty();
+            if sender.send(read.map(|()| extent)).is_err() || !has_more {
+                break;
             }
         }
-        let bytes: Vec<u8> = (0..20 * PART_BYTES + 1).map(|at| (at % 251) as u8).collect();
-        let (mut reader, mut read) = (ReadAhead::new(Box::new(Cursor::new(bytes.clone()))), Vec::new());
-        reader.read_to_end(&mut read).unwrap();
-        assert!(read == bytes && reader.read(&mut [0]).unwrap() == 0);
-        let mut reader = ReadAhead::new(Box::new(Cursor::new(bytes).chain(Broken)));
-        assert_eq!(reader.read_to_end(&mut read).unwrap_err().kind(), io::ErrorKind::InvalidData);
-        assert!(reader.read(&mut [0]).is_err());
+    })?;
+    Ok(Channels { filled, emptied })
+}
+
+impl<F: File> Read for ReadAhead<F> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.extent.is_empty() && !self.has_ended {
+            self.extent = self.next_extent()?;
+            self.has_ended = self.extent.is_empty();
+        }
+        Ok(self.extent.read(buffer))
     }
 }

@@ -1,14 +1,16 @@
 //! Reads the state from a published snapshot.
 
 use std::io::{self, Read};
+use std::mem;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
 use raft_core::fs::File;
 
+use crate::extent::Extent;
 use crate::file_error::{FileError, Flaw};
-use crate::scan::{Scan, Verified};
+use crate::scan::{ReadMode, Scan, Verified};
 
 /// Streams the body of a published snapshot. Does no disk I/O until the first `read`.
 ///
@@ -17,10 +19,12 @@ use crate::scan::{Scan, Verified};
 pub(crate) struct BodyReader<F> {
     path: PathBuf,
     file: Arc<F>,
+    mode: ReadMode,
     /// The expected digest, if the file was verified earlier.
     digest: Option<[u8; 32]>,
     max_state_version: u32,
     scan: Option<Scan<F>>,
+    extent: Extent,
     /// Receives the result of the verification at EOF, for this chunk size.
     on_end: Option<(Sender<Verified<F>>, u32)>,
 }
@@ -28,11 +32,20 @@ pub(crate) struct BodyReader<F> {
 impl<F: File> BodyReader<F> {
     pub(crate) fn new(path: PathBuf, snapshot: &Verified<F>, max_state_version: u32) -> Self {
         let digest = Some(snapshot.info.digest);
-        Self { digest, ..Self::from_file(path, Arc::clone(&snapshot.file), max_state_version) }
+        Self { digest, ..Self::from_file(path, Arc::clone(&snapshot.file), snapshot.mode, max_state_version) }
     }
 
-    pub(crate) const fn from_file(path: PathBuf, file: Arc<F>, max_state_version: u32) -> Self {
-        Self { path, file, digest: None, max_state_version, scan: None, on_end: None }
+    pub(crate) fn from_file(path: PathBuf, file: Arc<F>, mode: ReadMode, max_state_version: u32) -> Self {
+        Self {
+            path,
+            file,
+            mode,
+            digest: None,
+            max_state_version,
+            scan: None,
+            extent: Extent::default(),
+            on_end: None,
+        }
     }
 
     /// Reports the verified file to `receiver` before EOF.
@@ -40,13 +53,19 @@ impl<F: File> BodyReader<F> {
         Self { on_end: Some((receiver, chunk_bytes)), ..self }
     }
 
-    fn read_body(&mut self, buffer: &mut [u8]) -> Result<usize, Flaw> {
+    /// Replaces the content of `extent` with the next part of the body, or with nothing at EOF. An error contains a
+    /// [`FileError`].
+    pub(crate) fn read_next(&mut self, extent: &mut Extent) -> io::Result<()> {
+        self.scan_next(extent).map_err(|flaw| FileError::into(flaw.with_path(&self.path)))
+    }
+
+    fn scan_next(&mut self, extent: &mut Extent) -> Result<(), Flaw> {
         let scan = match &mut self.scan {
             Some(scan) => scan,
-            none => none.insert(Scan::begin(Arc::clone(&self.file), self.max_state_version)?),
+            none => none.insert(Scan::begin(Arc::clone(&self.file), self.mode, self.max_state_version)?),
         };
-        let body = scan.fill()?;
-        if body.is_empty() {
+        scan.read_next(extent)?;
+        if extent.is_empty() {
             let found = scan.digest();
             let expected = self.digest.unwrap_or(found);
             if found != expected {
@@ -55,18 +74,19 @@ impl<F: File> BodyReader<F> {
             if let Some((receiver, chunk_bytes)) = self.on_end.take() {
                 drop(receiver.send(scan.verified(chunk_bytes)));
             }
-            return Ok(0);
         }
-        let taken = body.len().min(buffer.len());
-        buffer[..taken].copy_from_slice(&body[..taken]);
-        scan.consume(taken);
-        Ok(taken)
+        Ok(())
     }
 }
 
 impl<F: File> Read for BodyReader<F> {
     /// The returned error contains a [`FileError`].
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.read_body(buffer).map_err(|flaw| FileError::into(flaw.with_path(&self.path)))
+        if self.extent.is_empty() {
+            let mut extent = mem::take(&mut self.extent);
+            self.read_next(&mut extent)?;
+            self.extent = extent;
+        }
+        Ok(self.extent.read(buffer))
     }
 }

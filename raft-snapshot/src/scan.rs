@@ -3,16 +3,16 @@
 //! The store uses this scan when it opens, and when it publishes, receives or restores a snapshot. So all
 //! these operations agree on which files are valid.
 
-use std::io;
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
+use std::{io, mem};
 
 use raft_core::fs::File;
 use raft_core::snapshot::{SnapshotInfo, SnapshotMeta};
 use raft_core::types::EntryId;
 
+use crate::extent::{ALIGNMENT, Extent};
 use crate::file_error::Flaw;
 use crate::format::{TRAILER_BYTES, Trailer, decode_header};
 use crate::layout::{Layout, file_bytes};
@@ -22,38 +22,51 @@ use crate::page::{self, Pages};
 /// How often a long scan logs its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The size of one read, rounded down to whole pages. The kernel does not read ahead for direct I/O, so reads must be large.
+const EXTENT_BYTES: u64 = 1 << 20;
+
+/// Whether a scan uses the page cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReadMode {
+    /// For a file that will be read again soon.
+    Buffered,
+    /// Bypasses the page cache where the file system can. Filling the cache costs more CPU time than all verification.
+    Direct,
+}
+
 /// One pass over a file. The scan verifies the header first. It verifies each page before returning the
 /// page's content, and the digest before reporting the end of the file.
 pub(crate) struct Scan<F> {
     file: Arc<F>,
+    mode: ReadMode,
+    /// The handle for direct I/O, until a read from it fails.
+    direct: Option<F>,
     layout: Layout,
     meta: SnapshotMeta,
     trailer: (Trailer, [u8; TRAILER_BYTES]),
-    /// The most recently read page.
-    page: Vec<u8>,
-    /// The range of the content in `page` that has not been consumed yet.
-    unread: Range<usize>,
+    /// The part of the body that was read together with the header.
+    after_header: Extent,
     next_page: u64,
     hasher: blake3::Hasher,
     progress_logged_at: Instant,
 }
 
 impl<F: File> Scan<F> {
-    pub(crate) fn begin(file: Arc<F>, max_state_version: u32) -> Result<Self, Flaw> {
+    pub(crate) fn begin(file: Arc<F>, mode: ReadMode, max_state_version: u32) -> Result<Self, Flaw> {
         let length = file.len().map_err(|source| Flaw::Read { offset: 0, length: 0, source })?;
         let layout = Layout::read(&*file, length, max_state_version)?;
         let trailer = layout.read_trailer(&*file)?;
-        let (page, hasher) = (Vec::new(), blake3::Hasher::new());
-        let meta = SnapshotMeta::NONE;
+        let direct = if mode == ReadMode::Direct { file.open_direct_reader() } else { None };
         let mut scan = Self {
             file,
+            mode,
+            direct,
             layout,
-            meta,
+            meta: SnapshotMeta::NONE,
             trailer,
-            page,
-            unread: 0..0,
+            after_header: Extent::default(),
             next_page: 0,
-            hasher,
+            hasher: blake3::Hasher::new(),
             progress_logged_at: Instant::now(),
         };
         scan.meta = scan.read_header()?;
@@ -63,36 +76,69 @@ impl<F: File> Scan<F> {
     fn read_header(&mut self) -> Result<SnapshotMeta, Flaw> {
         let header_bytes = self.layout.header_bytes as usize;
         let mut header = Vec::new();
-        while header.len() < header_bytes {
-            let content = self.fill()?;
-            let taken = content.len().min(header_bytes - header.len());
-            header.extend_from_slice(&content[..taken]);
-            self.consume(taken);
+        let mut extent = Extent::default();
+        let mut filled = 0;
+        while filled < header_bytes {
+            if extent.is_empty() {
+                self.read_next(&mut extent)?;
+                header.resize(header_bytes.min(filled + extent.len()), 0);
+            }
+            filled += extent.read(&mut header[filled..]);
         }
+        self.after_header = extent;
         decode_header(&header, self.layout.pages.last())
     }
 
-    /// Returns the next slice of the body. An empty slice means EOF, and that the whole file has been verified.
-    pub(crate) fn fill(&mut self) -> Result<&[u8], Flaw> {
-        if self.unread.is_empty() && !self.load_next_page()? {
-            let (found, expected) = (self.hasher.finalize(), self.trailer.0.digest);
-            if *found.as_bytes() != expected {
-                return Err(Flaw::Digest { found: found.into(), expected });
-            }
+    /// Replaces the content of `extent` with the next part of the body. An empty extent means EOF, and that the whole
+    /// file has been verified.
+    pub(crate) fn read_next(&mut self, extent: &mut Extent) -> Result<(), Flaw> {
+        if !self.after_header.is_empty() {
+            *extent = mem::take(&mut self.after_header);
+            return Ok(());
         }
-        Ok(&self.page[self.unread.clone()])
-    }
-
-    /// Marks the first `count` bytes that [`fill`](Self::fill) returned as read.
-    pub(crate) const fn consume(&mut self, count: usize) {
-        self.unread.start += count;
-    }
-
-    /// Reads and verifies the next page. Returns `false` after the last one.
-    fn load_next_page(&mut self) -> Result<bool, Flaw> {
-        let Some((offset, length)) = self.layout.pages.range(self.next_page) else {
-            return Ok(false);
+        let pages = self.layout.pages;
+        let Some((offset, page_bytes)) = pages.range(self.next_page) else {
+            extent.reset(0);
+            return self.check_digest();
         };
+        self.log_progress(offset);
+        let whole_pages = (EXTENT_BYTES / page_bytes as u64).max(1) * page_bytes as u64;
+        let length = whole_pages.min(pages.end() - offset) as usize;
+        self.read(extent.reset(length), offset)?;
+        for start in (0..length).step_by(page_bytes) {
+            let page = extent.bytes(start..length.min(start + page_bytes));
+            let content_bytes = match pages.verify(self.next_page, page) {
+                Ok(content) => content.len(),
+                Err(flaw) if start == 0 => return Err(flaw),
+                // The caller gets the intact pages first. The next call begins with the corrupt page.
+                Err(_) => break,
+            };
+            self.hasher.update(page);
+            self.next_page += 1;
+            extent.push(start..start + content_bytes);
+        }
+        Ok(())
+    }
+
+    fn read(&mut self, buffer: &mut [u8], offset: u64) -> Result<(), Flaw> {
+        let is_aligned = offset.is_multiple_of(ALIGNMENT as u64) && buffer.len().is_multiple_of(ALIGNMENT);
+        if is_aligned && let Some(direct) = &self.direct {
+            if direct.read_exact_at(buffer, offset).is_ok() {
+                return Ok(());
+            }
+            // Some file systems open a file for direct I/O, but then refuse it. A real fault fails the next read too.
+            self.direct = None;
+        }
+        page::read(&*self.file, buffer, offset)
+    }
+
+    fn check_digest(&self) -> Result<(), Flaw> {
+        let found = self.hasher.finalize().into();
+        let expected = self.trailer.0.digest;
+        if found == expected { Ok(()) } else { Err(Flaw::Digest { found, expected }) }
+    }
+
+    fn log_progress(&mut self, offset: u64) {
         if self.progress_logged_at.elapsed() >= PROGRESS_INTERVAL {
             self.progress_logged_at = Instant::now();
             let pages = &self.layout.pages;
@@ -103,20 +149,14 @@ impl<F: File> Scan<F> {
                 pages.end() >> 20
             );
         }
-        self.page.resize(length, 0);
-        page::read(&*self.file, &mut self.page, offset)?;
-        self.unread = 0..self.layout.pages.verify(self.next_page, &self.page)?.len();
-        self.hasher.update(&self.page);
-        self.next_page += 1;
-        Ok(true)
     }
 
-    /// The BLAKE3 hash of the whole file. Call this only after [`fill`](Self::fill) has reported the end.
+    /// The BLAKE3 hash of the whole file. Call this only after [`read_next`](Self::read_next) has reported the end.
     pub(crate) fn digest(&self) -> [u8; 32] {
         self.hasher.clone().update(&self.trailer.1).finalize().into()
     }
 
-    /// The result of the scan. Call this only after [`fill`](Self::fill) has reported the end.
+    /// The result of the scan. Call this only after [`read_next`](Self::read_next) has reported the end.
     pub(crate) fn verified(&self, chunk_bytes: u32) -> Verified<F> {
         let pages = self.layout.pages;
         let info = SnapshotInfo {
@@ -125,7 +165,13 @@ impl<F: File> Scan<F> {
             chunk_bytes,
             digest: self.digest(),
         };
-        Verified { info, pages, file: Arc::clone(&self.file), is_unreadable: AtomicBool::new(false) }
+        Verified {
+            info,
+            pages,
+            file: Arc::clone(&self.file),
+            mode: self.mode,
+            is_unreadable: AtomicBool::new(false),
+        }
     }
 }
 
@@ -135,34 +181,40 @@ pub(crate) struct Verified<F> {
     pub(crate) info: SnapshotInfo,
     pub(crate) pages: Pages,
     pub(crate) file: Arc<F>,
+    /// How the file was read. Later scans do the same, because a buffered scan has left the file in the page cache.
+    pub(crate) mode: ReadMode,
     /// Set if a transfer fails to read the file after it was verified.
     pub(crate) is_unreadable: AtomicBool,
 }
 
 impl<F: File> Verified<F> {
-    /// Reads and verifies the whole file.
+    /// Reads and verifies the whole file, and leaves it in the page cache.
     pub(crate) fn read(file: F, options: &Options) -> Result<Self, Flaw> {
-        Self::read_with(file, options, |_, _| Ok(()))
+        Self::read_with(file, ReadMode::Buffered, options, |_, _| Ok(()))
     }
 
-    /// Like [`read`](Self::read), but calls `after_page` after each page of the body, with the file and the
-    /// number of body bytes in that page. If `after_page` returns an error, the scan ends.
+    /// Reads and verifies the whole file. Calls `after_extent` after each part of the body, with the file and the length
+    /// of that part. If `after_extent` returns an error, the scan ends.
     pub(crate) fn read_with(
         file: F,
+        mode: ReadMode,
         &Options { chunk_bytes, state_version, .. }: &Options,
-        mut after_page: impl FnMut(&F, usize) -> io::Result<()>,
+        mut after_extent: impl FnMut(&F, usize) -> io::Result<()>,
     ) -> Result<Self, Flaw> {
         let file = Arc::new(file);
-        let mut scan = Scan::begin(Arc::clone(&file), state_version)?;
+        let mut scan = Scan::begin(Arc::clone(&file), mode, state_version)?;
+        let mut extent = Extent::default();
         loop {
-            let length = scan.fill()?.len();
-            if length == 0 {
-                break;
+            scan.read_next(&mut extent)?;
+            if extent.is_empty() {
+                return Ok(scan.verified(chunk_bytes));
             }
-            after_page(&file, length).map_err(|source| Flaw::Read { offset: 0, length: 0, source })?;
-            scan.consume(length);
+            after_extent(&file, extent.len()).map_err(|source| Flaw::Read {
+                offset: 0,
+                length: 0,
+                source,
+            })?;
         }
-        Ok(scan.verified(chunk_bytes))
     }
 
     /// Checks that the snapshot ends at `last`, the entry that its file name states.

@@ -1,6 +1,6 @@
 //! The state that the store shares with its worker, sinks, sources and readers.
 
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -17,12 +17,8 @@ use crate::lock::lock;
 use crate::name::Name;
 use crate::options::Options;
 use crate::reader::BodyReader;
-use crate::scan::Verified;
-use crate::source::Sources;
-
-/// Bytes read between page cache evictions while verifying a new file. Evicting the file keeps a large snapshot from
-/// pushing other data out of the cache.
-const EVICT_INTERVAL_BYTES: usize = 32 << 20;
+use crate::scan::{ReadMode, Verified};
+use crate::source::{EVICT_INTERVAL_BYTES, Sources};
 
 /// The state of one store. Only the worker publishes snapshots.
 pub(crate) struct Shared<F: Fs> {
@@ -69,11 +65,11 @@ impl<F: Fs> Shared<F> {
         let file = self.directory.open_file(path)?;
         drop_cache(&file, path)?;
         let mut cached = 0;
-        let read = Verified::read_with(file, &self.options, |file, length| {
-            cached += length;
+        let read = Verified::read_with(file, ReadMode::Direct, &self.options, |file, length| {
+            cached += length as u64;
             if cached >= EVICT_INTERVAL_BYTES {
                 cached = 0;
-                // A failure is harmless: the pages just stay in the cache.
+                // For file systems without direct I/O. A failure is harmless: the pages just stay in the cache.
                 _ = file.drop_cache();
             }
             if closing.load(Ordering::Relaxed) { Err(io::Error::other(Closing)) } else { Ok(()) }
@@ -123,10 +119,10 @@ impl<F: Fs> Shared<F> {
     }
 
     /// Implements [`SnapshotStore::reader`](raft_core::storage::SnapshotStore::reader).
-    pub(crate) fn reader(&self) -> Option<(SnapshotMeta, Box<dyn Read + Send>)> {
+    pub(crate) fn reader(&self) -> Option<(SnapshotMeta, BodyReader<F::File>)> {
         let snapshot = self.latest()?;
         let (meta, path) = (snapshot.info.meta.clone(), self.path_of(&snapshot));
-        Some((meta, Box::new(BodyReader::new(path, &snapshot, self.options.state_version))))
+        Some((meta, BodyReader::new(path, &snapshot, self.options.state_version)))
     }
 
     /// Returns the ticket (sequence number) for a new `ChunkSink`. A sink with a higher ticket supersedes older sinks.

@@ -171,7 +171,7 @@ impl<F: Fs> ChunkSink for FileSink<F> {
         let mut written = file.write_all_at(bytes, offset);
         // Sync every `SYNC_INTERVAL_BYTES`. One large fsync at the end would stall the log, which uses the same disk.
         if offset % SYNC_INTERVAL_BYTES + bytes.len() as u64 >= SYNC_INTERVAL_BYTES {
-            written = written.and_then(|()| file.sync_data());
+            written = written.and_then(|()| file.sync_data()).and_then(|()| file.drop_cache());
         }
         present.insert(number);
         let written = written.map_err(fs_error("write to the file", &self.part_path()));

@@ -15,6 +15,10 @@ use crate::layout::read_range;
 use crate::lock::lock;
 use crate::scan::Verified;
 
+/// Bytes read from a snapshot between evictions from the page cache. Otherwise a large snapshot would push other data out
+/// of the cache.
+pub(crate) const EVICT_INTERVAL_BYTES: u64 = 32 << 20;
+
 /// The state that a `FileSource` shares with the store, so that the store can close the source's file.
 struct Slot<F> {
     /// The open file, or `None` after the store has closed it.
@@ -79,11 +83,15 @@ impl<F: File> ChunkSource for FileSource<F> {
             slot.was_used = true;
             slot.snapshot.clone().ok_or(TransferError::Removed { last: self.last })?
         };
-        let Verified { info, pages, file, is_unreadable } = &*snapshot;
+        let Verified { info, pages, file, is_unreadable, .. } = &*snapshot;
         let Some((offset, length)) = info.chunk_range(number) else {
             let chunks = info.chunk_count();
             return Err(TransferError::Chunk { number, found: 0, expected: 0, chunks }.into());
         };
+        if offset % EVICT_INTERVAL_BYTES + length as u64 >= EVICT_INTERVAL_BYTES {
+            // A failure is harmless: the pages just stay in the cache.
+            _ = file.drop_cache();
+        }
         read_range(&**file, pages, offset, length).map_err(|flaw| {
             is_unreadable.store(true, Ordering::Relaxed);
             flaw.with_path(&self.path).into()

@@ -105,7 +105,7 @@ impl<F: Fs> SnapshotStore for SnapshotFiles<F> {
     }
 
     fn reader(&self) -> Option<(SnapshotMeta, Box<dyn Read + Send>)> {
-        self.shared.reader()
+        self.shared.reader().map(|(meta, reader)| (meta, Box::new(reader) as _))
     }
 
     fn fatal_error(&self) -> Option<StoreError> {

@@ -10,7 +10,7 @@ use super::{File, Fs};
 
 /// The real file system.
 ///
-/// Direct I/O is used only on Linux; other systems write through the page cache. Cached pages can be dropped only on
+/// Direct I/O is used only on Linux; other systems use the page cache. Cached pages can be dropped only on
 /// Linux and FreeBSD, so elsewhere a verification read may be served from the page cache.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StdFs;
@@ -118,11 +118,12 @@ impl File for fs::File {
 
     #[cfg(target_os = "linux")]
     fn open_direct(&self) -> Option<Self> {
-        use rustix::fs::{Mode, OFlags, open};
-        use std::os::fd::AsRawFd;
+        reopen_direct(self, rustix::fs::OFlags::WRONLY)
+    }
 
-        let flags = OFlags::WRONLY | OFlags::DIRECT | OFlags::CLOEXEC;
-        open(format!("/proc/self/fd/{}", self.as_raw_fd()), flags, Mode::empty()).ok().map(Self::from)
+    #[cfg(target_os = "linux")]
+    fn open_direct_reader(&self) -> Option<Self> {
+        reopen_direct(self, rustix::fs::OFlags::RDONLY)
     }
 
     fn set_len(&self, length: u64) -> io::Result<()> {
@@ -143,4 +144,14 @@ impl File for fs::File {
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {
         Some(self.as_fd())
     }
+}
+
+/// Opens `file` again for direct I/O. This works even if the file has been renamed or removed.
+#[cfg(target_os = "linux")]
+fn reopen_direct(file: &fs::File, access: rustix::fs::OFlags) -> Option<fs::File> {
+    use rustix::fs::{Mode, OFlags, open};
+    use std::os::fd::AsRawFd;
+
+    let flags = access | OFlags::DIRECT | OFlags::CLOEXEC;
+    open(format!("/proc/self/fd/{}", file.as_raw_fd()), flags, Mode::empty()).ok().map(fs::File::from)
 }

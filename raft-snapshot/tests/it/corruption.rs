@@ -169,11 +169,16 @@ fn an_error_of_the_reader_names_file_offset_and_both_checksums() {
 
 #[test]
 fn truncation_during_a_read_is_detected() {
-    let (fs, path) = two_snapshots();
+    // The file must be longer than one read.
+    let state = state_at(20).repeat(4000);
+    let fs = disk();
+    let mut store = Store::open(&fs);
+    store.files.create(meta_at(20), Box::new(State(state.clone())));
+    store.run();
+    let path = format!("{DIR}/{}", file_name(20));
     let intact = fs.contents(&path).unwrap();
-    for length in 0..intact.len() {
+    for length in (0..intact.len()).step_by(99_999).chain(intact.len() - 200..intact.len()) {
         fs.set_contents(&path, intact.clone()).unwrap();
-        let store = Store::open(&fs);
         let (_, mut reader) = store.files.reader().unwrap();
         let mut body = vec![0; 1];
         reader.read_exact(&mut body).unwrap();
@@ -181,10 +186,10 @@ fn truncation_during_a_read_is_detected() {
         match reader.read_to_end(&mut body) {
             // The reader has already read the trailer, so a truncation inside the trailer removes nothing
             // that the reader still needs.
-            Ok(_) => assert!(length >= intact.len() - 60 && body == state_at(20), "{length}"),
+            Ok(_) => assert!(length >= intact.len() - 60 && body == state, "{length}"),
             Err(error) => {
                 assert_eq!(error.kind(), ErrorKind::InvalidData, "{length}: {error}");
-                assert!(state_at(20).starts_with(&body), "{length}");
+                assert!(state.starts_with(&body), "{length}");
             }
         }
     }

@@ -94,6 +94,11 @@ impl File for LyingFile {
         self.file.write_all_at(bytes, offset)
     }
 
+    /// The disk offers direct I/O, but every read from that handle fails.
+    fn open_direct_reader(&self) -> Option<Self> {
+        Some(self.disk.file(&self.path, SimFs::new(0).create_new(Path::new("/empty")).unwrap()))
+    }
+
     fn set_len(&self, length: u64) -> io::Result<()> {
         self.file.set_len(length)
     }
@@ -127,6 +132,15 @@ fn another_state(_: Vec<u8>) -> Vec<u8> {
     store.files.create(meta_at(20), Box::new(State(b"another state".to_vec())));
     store.run();
     fs.contents(format!("{DIR}/{}", file_name(20))).unwrap()
+}
+
+#[test]
+fn a_file_system_that_fails_direct_reads_still_works() {
+    let mut store = Store::open_in(DIR, LyingDisk { fs: disk(), lie: |bytes| bytes });
+    let state = vec![7; 3 << 19];
+    store.files.create(meta_at(20), Box::new(State(state.clone())));
+    store.run();
+    assert!(store.read().unwrap() == state);
 }
 
 #[test]

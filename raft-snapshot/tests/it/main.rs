@@ -8,6 +8,7 @@ mod corruption;
 mod crash;
 mod example;
 mod golden;
+mod large_files;
 mod lying_disk;
 mod opening;
 mod publication;
