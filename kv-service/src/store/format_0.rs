@@ -199,7 +199,7 @@ const fn delete_range(range: KeyRange<'_>) -> Operation<'_> {
 }
 
 /// Whether `first`, the first record of a snapshot, has format 0.
-pub(super) const fn is_header(first: &Record) -> bool {
+pub(super) fn is_header(first: &Record<'_>) -> bool {
     first.kind == record::HEADER && first.body.len() == HEADER_BYTES
 }
 
@@ -209,7 +209,7 @@ pub(crate) fn is_snapshot(reader: &mut dyn std::io::Read) -> bool {
 }
 
 /// Reads a snapshot from its header, `first`, and the remaining `records`.
-pub(super) fn read(first: &Record, mut records: Records<'_>) -> Result<State, RestoreError> {
+pub(super) fn read(first: &Record<'_>, mut records: Records<'_>) -> Result<State, RestoreError> {
     let header = decode_numbers(&first.body).filter(|all: &[u64; 3]| are_plausible(&all[..2]));
     let [applied, revision, cluster_time] = header.ok_or_else(|| first.malformed("the header"))?;
     let keys = Keys::starting_at(revision);
@@ -236,7 +236,7 @@ pub(super) fn read(first: &Record, mut records: Records<'_>) -> Result<State, Re
 }
 
 /// Adds one record of a snapshot. Returns `None` if the record is invalid.
-fn add_record(state: &mut State, record: &Record) -> Option<()> {
+fn add_record(state: &mut State, record: &Record<'_>) -> Option<()> {
     match record.kind {
         record::KEY => state.keys.load(decode_pair(&record.body)?),
         record::SESSION => {

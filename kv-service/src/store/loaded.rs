@@ -42,7 +42,7 @@ impl Loaded {
     /// Reads a snapshot of any format.
     pub(crate) fn read(reader: &mut dyn Read, keep: Keep) -> Result<Self, RestoreError> {
         let mut records = Records::new(reader);
-        let first = records.next()?;
+        let first = records.next()?.into_owned();
         if format_0::is_header(&first) {
             return Ok(Store::with_state(format_0::read(&first, records)?).into());
         }

@@ -16,6 +16,7 @@
 //! both with the data that it has read. So a restore either results in exactly the saved state, or
 //! fails.
 
+use std::borrow::Cow;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::mem;
 use std::time::Instant;
@@ -196,7 +197,7 @@ pub(super) fn are_plausible(counters: &[u64]) -> bool {
 }
 
 /// Decodes the header. Returns a state without keys, and the revision expected once the restore completes.
-fn decode_header(record: &Record) -> Option<(State, u64)> {
+fn decode_header(record: &Record<'_>) -> Option<(State, u64)> {
     let (common, rest) = record.body.split_at_checked(32).filter(|_| record.kind == record::HEADER)?;
     let [applied, revision, oldest, cluster_time] =
         decode_numbers(common).filter(|all: &[u64; 4]| are_plausible(&all[..3]))?;
@@ -231,7 +232,7 @@ pub(super) struct Restorer {
 }
 
 impl Restorer {
-    pub(super) fn new(first: &Record, keep: Keep) -> Result<Self, RestoreError> {
+    pub(super) fn new(first: &Record<'_>, keep: Keep) -> Result<Self, RestoreError> {
         let (state, revision) = decode_header(first).ok_or_else(|| first.malformed("the header"))?;
         Ok(Self {
             draft: state.draft(),
@@ -295,7 +296,7 @@ impl Restorer {
     }
 
     /// Adds one record. Returns `None` if it is invalid or in the wrong order.
-    fn add(&mut self, record: &Record) -> Option<()> {
+    fn add(&mut self, record: &Record<'_>) -> Option<()> {
         let section = match record.kind {
             record::ACCESS => {
                 let is_second = record.number == 1;
@@ -399,14 +400,20 @@ fn decode_end(body: &[u8]) -> Option<([u64; 5], u128)> {
 }
 
 /// A record with a known kind and version.
-pub(super) struct Record {
+pub(super) struct Record<'a> {
     number: u64,
     pub(super) kind: u8,
     version: u8,
-    pub(super) body: Vec<u8>,
+    /// Borrowed from the read buffer, unless the record extends beyond it.
+    pub(super) body: Cow<'a, [u8]>,
 }
 
-impl Record {
+impl Record<'_> {
+    pub(super) fn into_owned(self) -> Record<'static> {
+        let Self { number, kind, version, body } = self;
+        Record { number, kind, version, body: Cow::Owned(body.into_owned()) }
+    }
+
     /// Encodes the record, including its kind, version and length prefix.
     pub(super) fn to_bytes(&self) -> Vec<u8> {
         [&record::head(self.kind, self.body.len()), &self.body[..]].concat()
@@ -422,14 +429,17 @@ pub(super) struct Records<'a> {
     reader: BufReader<&'a mut dyn Read>,
     /// The number of the next record.
     number: u64,
+    /// The length of the previous record's body, if that is still in the reader's buffer.
+    unconsumed: usize,
 }
 
 impl<'a> Records<'a> {
     pub(super) fn new(reader: &'a mut dyn Read) -> Self {
-        Self { reader: BufReader::with_capacity(BUFFER_BYTES, reader), number: 0 }
+        Self { reader: BufReader::with_capacity(BUFFER_BYTES, reader), number: 0, unconsumed: 0 }
     }
 
-    pub(super) fn next(&mut self) -> Result<Record, RestoreError> {
+    pub(super) fn next(&mut self) -> Result<Record<'_>, RestoreError> {
+        self.reader.consume(mem::take(&mut self.unconsumed));
         let number = self.number;
         let read_error = |source| RestoreError::Read { number, source };
         let mut head = [0; record::HEAD_BYTES];
@@ -440,19 +450,24 @@ impl<'a> Records<'a> {
         if !known || !(record::VERSION..=newest).contains(&version) {
             return Err(RestoreError::Newer { number, kind, version });
         }
-        // The buffer grows only with the data that was read, so an invalid length does not waste
-        // memory.
-        let length = u64::from(u32::from_le_bytes(length));
-        let mut body = Vec::with_capacity(BUFFER_BYTES.min(length as usize));
-        self.reader.by_ref().take(length).read_to_end(&mut body).map_err(read_error)?;
-        if body.len() as u64 != length {
-            return Err(read_error(io::ErrorKind::UnexpectedEof.into()));
-        }
         self.number += 1;
+        let body = self.read_body(u32::from_le_bytes(length) as usize).map_err(read_error)?;
         Ok(Record { number, kind, version, body })
     }
 
+    fn read_body(&mut self, length: usize) -> io::Result<Cow<'_, [u8]>> {
+        if length <= self.reader.buffer().len() {
+            self.unconsumed = length;
+            return Ok(Cow::Borrowed(&self.reader.buffer()[..length]));
+        }
+        // The body grows only with the data that was read, so an invalid length does not waste memory.
+        let mut body = Vec::with_capacity(BUFFER_BYTES.min(length));
+        self.reader.by_ref().take(length as u64).read_to_end(&mut body)?;
+        if body.len() == length { Ok(Cow::Owned(body)) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+    }
+
     pub(super) fn check_only_padding_remains(&mut self, index: LogIndex) -> Result<(), RestoreError> {
+        self.reader.consume(mem::take(&mut self.unconsumed));
         loop {
             match self.reader.fill_buf() {
                 Ok([]) => return Ok(()),
