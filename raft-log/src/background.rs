@@ -2,7 +2,8 @@
 //! runs in the background, so writes normally do not wait for it.
 //!
 //! The files of removed segments become the next spare files. Reuse halves the bytes written, because a new
-//! file must first be filled with zeros. When disk space is low, the log keeps fewer files for reuse.
+//! file must first be filled with zeros. The log keeps about as many files as it will fill before the next snapshot, so
+//! they do not add to the peak disk usage. When disk space is low, it keeps fewer.
 //!
 //! The log tries to keep a spare file ready at all times, see [`spare`](crate::spare). If the disk has no
 //! space for this file, the log reports [`LogEvent::Full`] and continues to write to the current segment. The
@@ -40,8 +41,8 @@ use crate::stats::LogStats;
 /// The delay between two attempts to write to a full disk.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// The maximum number of compacted segment files that the log keeps for reuse.
-const MAX_RECYCLED: usize = 8;
+/// The number of compacted segment files that the log may keep for reuse, however small the [`Reserve`] is.
+const BASE_RECYCLED: u64 = 8;
 
 /// The log keeps files for reuse only while the free space is at least this multiple of the [`Reserve`] (the disk space
 /// that the log leaves free for the next snapshot).
@@ -241,9 +242,16 @@ impl<F: Fs> Background<F> {
         pending.spare == NextAttempt::Now
     }
 
+    /// The maximum number of files to keep for reuse. The reserve is the size of a snapshot, which is also how much a
+    /// large store's log grows between two snapshots.
+    fn max_recycled(&self) -> u64 {
+        BASE_RECYCLED.max(self.0.reserve.bytes() / self.0.normal_length)
+    }
+
     fn remove(&self, files: &mut Files<F>, segment: Arc<Segment<F>>) -> bool {
         let (path, length) = (segment.path.clone(), segment.capacity);
-        let should_recycle = files.recycled.len() < MAX_RECYCLED && length == self.0.normal_length;
+        let should_recycle =
+            (files.recycled.len() as u64) < self.max_recycled() && length == self.0.normal_length;
         let file = if should_recycle { segment.into_unused_file() } else { None };
         let removed = self.remove_file(files, path, file, length);
         let is_removed = removed.is_ok();
@@ -302,14 +310,13 @@ impl<F: Fs> Background<F> {
         Ok(space.min_free >= required(reserve.saturating_sub(space.reusable)))
     }
 
-    /// Deletes recycled files until enough space is free. To keep n recycled files, the free space must be at least
-    /// `RECYCLE_HEADROOM * reserve`, and also at least the size of n - 1 segments.
+    /// Deletes the recycled files beyond `max_recycled`, and more until enough space is free. To keep n recycled files,
+    /// the free space must be at least `RECYCLE_HEADROOM * reserve`, and also at least the size of n - 1 segments.
     fn trim_recycled(&self, files: &mut Files<F>, reserve: u64) -> Result<(), IoFailure> {
         while let Some(others) = files.recycled.len().checked_sub(1) {
             let others_bytes = others as u64 * files.target_length;
-            if self.has_free_space(reserve, |reserve| {
-                reserve.saturating_mul(RECYCLE_HEADROOM).max(others_bytes)
-            })? {
+            let required = |reserve: u64| reserve.saturating_mul(RECYCLE_HEADROOM).max(others_bytes);
+            if (others as u64) < self.max_recycled() && self.has_free_space(reserve, required)? {
                 break;
             }
             files.recycled.remove(others).remove(&self.0.directory)?;

@@ -83,6 +83,30 @@ fn reused_files_return_the_new_entries_although_their_old_pages_were_cached() {
 }
 
 #[test]
+fn a_log_reuses_as_many_files_as_it_fills_between_snapshots_and_no_more() {
+    let options = LogOptions { segment_bytes: 128 << 10, ..OPTIONS };
+    let (dir, mut log) = new_log(&options, &StdFs);
+    let files = || fs::read_dir(dir.path()).unwrap().count();
+    let compact = |log: &mut SegmentedLog<StdFs>, through: u64, snapshot_segments: u64| {
+        log.reserve().set(snapshot_segments * options.segment_bytes);
+        log.compact(LogIndex(through));
+        while log.step() || log.prepare() {}
+    };
+    // A segment holds three entries.
+    (1..=90).for_each(|index| append(&mut log, index));
+    let peak = files();
+    compact(&mut log, 90, 30);
+    assert!(log.stats().segments_recycled.get() >= 28);
+    (91..=174).for_each(|index| append(&mut log, index));
+    assert_eq!(files(), peak);
+
+    compact(&mut log, 174, 30);
+    assert_eq!(files(), peak);
+    compact(&mut log, 174, 1);
+    assert!(files() <= peak - 18, "a store that has shrunk keeps {} of {peak} files", files());
+}
+
+#[test]
 fn the_first_read_waits_for_a_direct_write_and_later_writes_use_the_page_cache() {
     let shared = Arc::new((AtomicU64::new(0), AtomicBool::new(false)));
     let ((direct_writes, pause_next_write), hook_shared) = (&*shared, shared.clone());
