@@ -56,6 +56,10 @@ class Certificates:
         certificate(directory / name, subject, ",".join(f"IP:{host}" for host in hosts))
         self.context = client_context(directory / name)
 
+    def credentials(self) -> list[str]:
+        """The files of a gRPC client, in the order of `grpc.ssl_channel_credentials`."""
+        return [self.ca, self.key, self.certificate]
+
     def node_flags(self) -> list[str]:
         """The etcd flags for mutual TLS on the client port and the peer port."""
         flags = [
@@ -238,6 +242,12 @@ class Cluster(Processes):
         """A node's disk traffic since its start. `field` is `read_bytes` or `write_bytes`."""
         counters = pathlib.Path(f"/proc/{self.running[name].pid}/io").read_text()
         return int(counters.partition(f"{field}:")[2].split()[0])
+
+    def newest_snapshot(self, name: str) -> pathlib.Path | None:
+        """Returns a node's newest snapshot file, after waiting for any that the node is writing."""
+        directory = self.data / name
+        self.until("the snapshot is written", lambda: not any(directory.glob("**/snap/*.part")))
+        return max(directory.glob("**/snap/*.snap"), default=None)
 
     def metric(self, name: str, metric: str) -> float:
         """Returns the sum over all labels of a node's metric."""

@@ -12,7 +12,7 @@ import re
 import statistics
 import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -29,6 +29,8 @@ WRITES_PER_SECOND = {"pods": 45, "secrets": 0.1, "events": 30, "leases": 60}
 # The API server compacts every five minutes, up to the revision that was current five minutes before.
 PERIOD_SECONDS = 300
 PERIODS = 2
+# Further periods run until the node has written two snapshots, which takes kvd about twelve.
+MAX_PERIODS = 100
 CALLERS = 128
 PUTS_PER_FILL = 16
 PAGE_KEYS = 500
@@ -94,11 +96,10 @@ class Workload:
 class Client:
     """Sends requests shaped like the API server's. Unlike `etcd_grpc`, it skips the slow JSON conversion."""
 
-    def __init__(self, cluster: Cluster, tls: Certificates) -> None:
-        files = [pathlib.Path(file).read_bytes() for file in (tls.ca, tls.key, tls.certificate)]
-        credentials = grpc.ssl_channel_credentials(*files)
+    def __init__(self, address: str, files: Sequence[str]) -> None:
+        credentials = grpc.ssl_channel_credentials(*(pathlib.Path(file).read_bytes() for file in files))
         options = [("grpc.enable_http_proxy", 0), ("grpc.max_receive_message_length", -1)]
-        self.channel = grpc.secure_channel(cluster.clients[NODE], credentials, options)
+        self.channel = grpc.secure_channel(address, credentials, options)
 
     def send(self, path: str, **fields: Any) -> Any:
         """Returns a future for the response."""
@@ -158,12 +159,43 @@ class Client:
         raise Failure(f"the watch missed {events} events")
 
 
+class DiskWrites:
+    """Counts from one snapshot to a later one, so that the bytes of snapshots are in proportion to the bytes put."""
+
+    def __init__(self, cluster: Cluster, workload: Workload) -> None:
+        self.cluster = cluster
+        self.workload = workload
+        self.snapshot = cluster.newest_snapshot(NODE)
+        # The bytes written and the bytes put, after each new snapshot.
+        self.totals: list[tuple[int, int]] = []
+
+    def sample(self) -> None:
+        snapshot = self.cluster.newest_snapshot(NODE)
+        if snapshot != self.snapshot:
+            self.snapshot = snapshot
+            self.totals.append((self.cluster.io_bytes(NODE, "write_bytes"), self.workload.bytes_put))
+
+    def measure(self, client: Client) -> float:
+        """Returns the bytes written per byte put. Runs further periods if there were fewer than two snapshots."""
+        for _ in range(MAX_PERIODS):
+            revision = client.revision()
+            puts = self.workload.period()
+            while batch := list(itertools.islice(puts, CALLERS)):
+                if len(self.totals) >= 2:
+                    written_before, put_before = self.totals[0]
+                    written, put = self.totals[-1]
+                    return (written - written_before) / (put - put_before)
+                client.update(batch)
+                self.sample()
+            client.send("kv/compaction", revision=revision, physical=True).result()
+        raise Failure(f"the node wrote fewer than two snapshots in {MAX_PERIODS} periods")
+
+
 def run_periods(cluster: Cluster, client: Client, workload: Workload, pool: ThreadPoolExecutor) -> Footprint:
     # An API server lists everything at startup.
     client.read_pages(b"/registry")
     cpu_before = cluster.cpu_seconds()
-    written_before = cluster.io_bytes(NODE, "write_bytes")
-    put_before = workload.bytes_put
+    disk_writes = DiskWrites(cluster, workload)
     for _ in range(PERIODS):
         revision = client.revision()
         watch = pool.submit(client.watch, revision + 1, workload.writes_per_period)
@@ -174,6 +206,7 @@ def run_periods(cluster: Cluster, client: Client, workload: Workload, pool: Thre
             client.update(batch)
             rss.append(cluster.memory_bytes(NODE, "VmRSS"))
             anonymous.append(cluster.memory_bytes(NODE, "RssAnon"))
+            disk_writes.sample()
         watch.result(LIMIT)
         store_size = int(cluster.call(NODE, "maintenance/status")["dbSizeInUse"])
         client.send("kv/compaction", revision=revision, physical=True).result()
@@ -181,13 +214,15 @@ def run_periods(cluster: Cluster, client: Client, workload: Workload, pool: Thre
     time.sleep(BACKUP_LAG)
     cluster.settle()
     backup_bytes = sum(file.stat().st_size for file in cluster.data.glob("backup/**/*") if file.is_file())
+    backed_up = backup_bytes / workload.bytes_put
+    cpu_per_write = (cluster.cpu_seconds() - cpu_before) / (PERIODS * workload.writes_per_period)
     return Footprint(
         rss=statistics.mean(rss),
         anonymous=statistics.mean(anonymous),
         store_size=store_size,
-        cpu_per_write=(cluster.cpu_seconds() - cpu_before) / (PERIODS * workload.writes_per_period),
-        written=(cluster.io_bytes(NODE, "write_bytes") - written_before) / (workload.bytes_put - put_before),
-        backed_up=backup_bytes / workload.bytes_put,
+        cpu_per_write=cpu_per_write,
+        written=disk_writes.measure(client),
+        backed_up=backed_up,
     )
 
 
@@ -200,7 +235,7 @@ def measure(
     cluster.flags = [*flags, "--snapshot-count=100"]
     try:
         with cluster, ThreadPoolExecutor(1) as pool:
-            client = Client(cluster, tls)
+            client = Client(cluster.clients[NODE], tls.credentials())
             with client.channel:
                 client.fill(workload.objects())
                 client.send("kv/compaction", revision=client.revision(), physical=True).result()
@@ -212,7 +247,7 @@ def measure(
             cluster.flags = [*flags, *KUBEADM]
             cluster.start_node(NODE)
             cluster.settle()
-            client = Client(cluster, tls)
+            client = Client(cluster.clients[NODE], tls.credentials())
             with client.channel:
                 return run_periods(cluster, client, workload, pool)
     except grpc.RpcError as error:

@@ -9,16 +9,17 @@ import itertools
 import os
 import pathlib
 import random
-import threading
+import subprocess
+import sys
 import time
-from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator
 from typing import Literal
 
 # The environment in which mypy runs does not contain this library.
 import grpc  # type: ignore[import-untyped]
 from bench.cluster import Certificates, Cluster, Store, free_address, kill
 from bench.footprint import NODE, Client
+from bench.lease_updates import UPDATES_PER_BATCH, lease_puts
 from etcd_grpc import Json
 from harness.json_client import Failure
 
@@ -26,19 +27,20 @@ Unit = Literal["seconds", "bytes"]
 Report = Callable[[str, float, Unit], None]
 
 LEARNER = "n2"
+UPDATES = "lease-updates"
 RESOURCES = "pods", "configmaps", "secrets"
 OBJECT_BYTES = range(2_000, 8_001)
-LEASE_BYTES = 450
+MEAN_OBJECT_BYTES = (OBJECT_BYTES[0] + OBJECT_BYTES[-1]) / 2
 # A cluster of 100,000 Nodes stores about 32 GB.
 LEASES_PER_GB = 3_125
 PUTS_PER_TRANSACTION = 100
 # Memory and disk usage are sampled after this many puts.
 PUTS_PER_SAMPLE = 2_000
-UPDATES_PER_SECOND = 1_000
-UPDATES_PER_BATCH = 20
 # A period stands for the five minutes between Kubernetes' compactions.
 PERIODS = 2
 REWRITTEN_PER_PERIOD = 0.2
+# kvd takes a snapshot when its log has grown by the size of the previous one. This share is about half of that.
+HALFWAY = 0.45
 OUTAGE_SECONDS = 60
 STEP_TIMEOUT = 1_800
 POLL_SECONDS = 0.1
@@ -49,8 +51,7 @@ class Workload:
 
     def __init__(self, gigabytes: float) -> None:
         self.random = random.Random(1)
-        mean_bytes = (OBJECT_BYTES[0] + OBJECT_BYTES[-1]) / 2
-        self.objects = range(max(len(RESOURCES), round(gigabytes * 1e9 / mean_bytes)))
+        self.objects = range(max(len(RESOURCES), round(gigabytes * 1e9 / MEAN_OBJECT_BYTES)))
         self.pods = len(self.objects[:: len(RESOURCES)])
         self.leases = range(max(UPDATES_PER_BATCH, round(gigabytes * LEASES_PER_GB)))
 
@@ -60,12 +61,6 @@ class Workload:
             resource = RESOURCES[number % len(RESOURCES)]
             key = f"/registry/{resource}/team-{number // 60:05}/application-{number:010}"
             yield {"key": key.encode(), "value": self.random.randbytes(self.random.choice(OBJECT_BYTES))}
-
-    @staticmethod
-    def lease_puts(numbers: Iterable[int]) -> Iterator[Json]:
-        for number in numbers:
-            key = f"/registry/leases/kube-node-lease/node-{number:06}"
-            yield {"key": key.encode(), "value": os.urandom(LEASE_BYTES)}
 
 
 class Run:
@@ -77,40 +72,58 @@ class Run:
         self.workload = workload
         self.report = report
         self.client = self.connect()
+        self.batches = self.write_batches()
 
     def connect(self) -> Client:
-        client = Client(self.cluster, self.tls)
+        client = Client(self.cluster.clients[NODE], self.tls.credentials())
         self.cluster.enter_context(client.channel)
         return client
 
+    def write_batches(self) -> Iterator[int]:
+        """Writes all objects, then rewrites them period by period. Yields the number of periods that have ended."""
+        for period, share in enumerate(itertools.chain([1], itertools.repeat(REWRITTEN_PER_PERIOD))):
+            revision = self.client.revision()
+            puts = self.workload.object_puts(share)
+            while batch := list(itertools.islice(puts, PUTS_PER_SAMPLE)):
+                yield period
+                self.client.fill(iter(batch), PUTS_PER_TRANSACTION)
+            self.client.send("kv/compaction", revision=revision, physical=True).result()
+
     def fill(self) -> None:
-        self.client.fill(self.workload.lease_puts(self.workload.leases))
+        self.client.fill(lease_puts(self.workload.leases))
         anonymous = 0
         disk = 0
         with self.lease_updates("bulk writes"):
-            for share in [1, *[REWRITTEN_PER_PERIOD] * PERIODS]:
-                revision = self.client.revision()
-                puts = self.workload.object_puts(share)
-                while batch := list(itertools.islice(puts, PUTS_PER_SAMPLE)):
-                    self.client.fill(iter(batch), PUTS_PER_TRANSACTION)
-                    anonymous = max(anonymous, self.cluster.memory_bytes(NODE, "RssAnon"))
-                    disk = max(disk, disk_usage(self.cluster.data / NODE))
-                self.client.send("kv/compaction", revision=revision, physical=True).result()
+            while next(self.batches) <= PERIODS:
+                anonymous = max(anonymous, self.cluster.memory_bytes(NODE, "RssAnon"))
+                disk = max(disk, disk_usage(self.cluster.data / NODE))
         self.cluster.settle()
         self.report("peak RSS", self.cluster.memory_bytes(NODE, "VmHWM"), "bytes")
         self.report("peak anonymous memory", anonymous, "bytes")
         self.report("peak disk usage", max(disk, disk_usage(self.cluster.data / NODE)), "bytes")
 
-    def restart(self) -> None:
+    def write_until_snapshot(self) -> int:
+        """Returns the size of the new snapshot."""
+        previous = self.cluster.newest_snapshot(NODE)
+        while (snapshot := self.cluster.newest_snapshot(NODE)) is None or snapshot == previous:
+            next(self.batches)
+        return snapshot.stat().st_size
+
+    def write(self, size: float) -> None:
+        for _ in range(int(size / MEAN_OBJECT_BYTES / PUTS_PER_SAMPLE)):
+            next(self.batches)
+        self.cluster.settle()
+
+    def restart(self, when: str) -> None:
         revision = self.client.revision()
         self.client.channel.close()
         self.kill_and_evict(NODE)
         began = time.monotonic()
         self.cluster.start_node(NODE)
         self.cluster.until("the node serves", lambda: self.revision_at(NODE) >= revision, POLL_SECONDS)
-        self.report("restart time, cold cache", time.monotonic() - began, "seconds")
-        self.report("bytes read by the restart", self.cluster.io_bytes(NODE, "read_bytes"), "bytes")
-        self.report("peak RSS during the restart", self.cluster.memory_bytes(NODE, "VmHWM"), "bytes")
+        self.report(f"restart {when}: time, cold cache", time.monotonic() - began, "seconds")
+        self.report(f"restart {when}: bytes read", self.cluster.io_bytes(NODE, "read_bytes"), "bytes")
+        self.report(f"restart {when}: peak RSS", self.cluster.memory_bytes(NODE, "VmHWM"), "bytes")
         self.cluster.settle()
         self.client = self.connect()
 
@@ -138,6 +151,7 @@ class Run:
         with self.lease_updates("an outage and its catch-up"):
             time.sleep(OUTAGE_SECONDS)
             self.catch_up(f"after a {OUTAGE_SECONDS} s outage")
+        kill(self.cluster.running.pop(LEARNER))
 
     def catch_up(self, what: str) -> None:
         """Starts the learner, and waits until it lags by less than one polling interval."""
@@ -173,27 +187,18 @@ class Run:
     @contextlib.contextmanager
     def lease_updates(self, during: str) -> Iterator[None]:
         """Updates the Nodes' leases in the background, and reports the longest wait."""
-        stop = threading.Event()
-        client = self.connect()
-        puts = self.workload.lease_puts(itertools.cycle(self.workload.leases))
-
-        def update() -> float:
-            longest = 0.0
-            due = time.monotonic()
-            while not stop.wait(due - time.monotonic()):
-                began = time.monotonic()
-                client.update(list(itertools.islice(puts, UPDATES_PER_BATCH)))
-                longest = max(longest, time.monotonic() - began)
-                due += UPDATES_PER_BATCH / UPDATES_PER_SECOND
-            return longest
-
-        with ThreadPoolExecutor(1) as pool:
-            updates = pool.submit(update)
-            try:
-                yield
-            finally:
-                stop.set()
-        self.report(f"longest lease update during {during}", updates.result(), "seconds")
+        arguments = [str(len(self.workload.leases)), self.cluster.clients[NODE], *self.tls.credentials()]
+        command = [sys.executable, "-B", "-m", "bench.lease_updates", *arguments]
+        updates = self.cluster.start(UPDATES, command, stdout=subprocess.PIPE)
+        assert updates.stdout is not None
+        updates.stdout.readline()
+        yield
+        updates.terminate()
+        longest = updates.stdout.read()
+        if updates.wait() != 0:
+            raise self.cluster.ended(UPDATES)
+        del self.cluster.running[UPDATES]
+        self.report(f"longest lease update during {during}", float(longest), "seconds")
 
 
 def disk_usage(directory: pathlib.Path) -> int:
@@ -214,11 +219,16 @@ def measure(root: pathlib.Path, store: Store, tls: Certificates, gigabytes: floa
         with cluster:
             run = Run(cluster, tls, Workload(gigabytes), report)
             run.fill()
+            # etcd's snapshot files hold no keys, so it skips the further writes.
+            snapshot_bytes = run.write_until_snapshot()
             # kubeadm's value.
             cluster.flags = [quota, "--snapshot-count=10000"]
-            run.restart()
+            run.restart("right after a snapshot")
+            run.write(HALFWAY * snapshot_bytes)
             run.list_pods()
             run.add_wiped_member()
             run.outage()
+            run.write(HALFWAY * snapshot_bytes)
+            run.restart("just before a snapshot")
     except grpc.RpcError as error:
         raise Failure(f"a request to {store.name} failed: {error}") from error
