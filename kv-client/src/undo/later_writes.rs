@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Plan;
-use super::kubernetes::{Metadata, is_object, is_terminating};
+use super::kubernetes::{Metadata, is_churned, is_object, is_terminating};
 use crate::escape::shell_bytes;
 
 const MAX_NAMED_KEYS: usize = 20;
@@ -17,7 +17,7 @@ struct Write {
     /// The last revision before its deletion began, or `u64::MAX`.
     through: u64,
     lease: u64,
-    /// Whether it is a Kubernetes object with an owner, such as a pod. Controllers replace those routinely.
+    /// Whether it is a Kubernetes object with an owner, which may recreate it.
     has_owner: bool,
 }
 
@@ -28,13 +28,20 @@ pub struct LaterWrites {
     deleted: BTreeMap<Vec<u8>, Write>,
     /// The revision before each deletion of a selected key, whether or not that key was written.
     before_deletions: BTreeSet<u64>,
+    /// The keys whose latest value Kubernetes creates and deletes routinely. Some follow any restore point.
+    routine: BTreeSet<Vec<u8>>,
 }
 
 impl LaterWrites {
     /// Records a key's new value and lease, or its deletion. Calls must come in the order of their revisions.
     pub fn record(&mut self, key: &[u8], revision: u64, new: Option<(&[u8], u64)>) {
-        // A leased Kubernetes object is an Event, and some follow any restore point.
-        if new.is_some_and(|(value, lease)| lease != 0 && is_object(key, value)) {
+        // A leased Kubernetes object is an Event.
+        if new.is_some_and(|(value, lease)| (lease != 0 && is_object(key, value)) || is_churned(key, value)) {
+            self.existing.remove(key);
+            self.routine.insert(key.to_vec());
+            return;
+        }
+        if self.routine.remove(key) && new.is_none() {
             return;
         }
         if let Some((value, lease)) = new.filter(|(value, _)| !is_terminating(key, value)) {
@@ -110,5 +117,45 @@ impl LaterWrites {
         };
         let candidates = self.before_deletions.iter().map(|revision| (count_at(*revision), *revision));
         candidates.filter(|(count, _)| *count > 0).min_by_key(|(count, _)| Reverse(*count))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OWNED: &[u8] = br#"{"metadata":{"uid":"u","ownerReferences":[{"name":"n","uid":"o"}]}}"#;
+    const BARE: &[u8] = br#"{"metadata":{"uid":"u"}}"#;
+    /// An object in protobuf whose metadata has only an empty owner reference.
+    const OWNED_PROTOBUF: &[u8] = b"k8s\0\x12\x04\x0a\x02\x6a\x00";
+
+    #[test]
+    fn only_objects_that_controllers_churn_are_skipped() {
+        for (key, value, is_skipped) in [
+            ("/registry/pods/shop/web", OWNED, true),
+            ("/registry/replicasets/shop/web", OWNED, true),
+            ("/registry/jobs/shop/web", OWNED, true),
+            ("/kubernetes.io/endpointslices/shop/web", OWNED_PROTOBUF, true),
+            ("/registry/pods/shop/web", BARE, false),
+            ("/registry/secrets/pods/web", OWNED, false),
+            ("/registry/batch.example/jobs/shop/web", OWNED, false),
+        ] {
+            let mut writes = LaterWrites::default();
+            writes.record(key.as_bytes(), 10, Some((value, 0)));
+            writes.record(key.as_bytes(), 11, None);
+            assert_eq!(writes.best_revision(), (!is_skipped).then_some((1, 10)), "{key}");
+        }
+    }
+
+    #[test]
+    fn a_routine_deletion_is_neither_suggested_nor_taken_for_part_of_the_mistake() {
+        let mut writes = LaterWrites::default();
+        writes.record(b"/registry/secrets/shop/db", 10, Some((OWNED, 0)));
+        writes.record(b"/registry/pods/shop/web", 11, Some((BARE, 0)));
+        writes.record(b"/registry/pods/shop/web", 12, Some((OWNED, 0)));
+        writes.record(b"/registry/pods/shop/web", 13, None);
+        writes.record(b"/registry/secrets/shop/db", 20, None);
+        assert_eq!(writes.best_revision(), Some((1, 19)));
+        assert_eq!(writes.before_deletions, BTreeSet::from([19]));
     }
 }
