@@ -20,8 +20,27 @@ use crate::store::{Keep, Store};
 /// The number of objects that are fetched at once.
 const PARALLEL_READS: usize = 16;
 
-/// Marks the problem of an object that may be intact, but has a newer format.
-pub(super) const UNSUPPORTED: &str = "cannot be read";
+/// Something that a replay has to report.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Problem {
+    pub(super) kind: ProblemKind,
+    pub(super) text: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ProblemKind {
+    Missing,
+    Corrupt,
+    /// The object may be intact, but has a newer format.
+    Unsupported,
+    ClockSkew,
+}
+
+impl Problem {
+    pub(super) fn texts(problems: Vec<Self>) -> Vec<String> {
+        problems.into_iter().map(|problem| problem.text).collect()
+    }
+}
 
 /// Where a replay ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +65,7 @@ impl Goal {
 #[derive(Debug, Default)]
 pub(super) struct ReplayFailure {
     /// The missing or corrupt objects. Empty if the goal is simply outside the chain.
-    pub(super) problems: Vec<String>,
+    pub(super) problems: Vec<Problem>,
     /// The latest restore point before the goal.
     pub(super) newest: Option<HistoryPoint>,
 }
@@ -67,7 +86,7 @@ pub(super) struct Replayed {
     pub(super) store: Store,
     pub(super) point: HistoryPoint,
     /// Unusable objects encountered during the replay.
-    pub(super) problems: Vec<String>,
+    pub(super) problems: Vec<Problem>,
 }
 
 /// Callbacks during a replay.
@@ -107,35 +126,37 @@ impl Reader<'_> {
         Ok(Err(ReplayFailure { problems, newest: None }))
     }
 
-    pub(super) fn describe_missing_full(&self, chain: &Chain) -> Option<String> {
+    pub(super) fn describe_missing_full(&self, chain: &Chain) -> Option<Problem> {
         let problem =
             "is missing: the full backup that these entries build on was removed, or is not finished";
-        chain
-            .full_backups()
-            .next()
-            .is_none()
-            .then(|| format!("{}/{}/*.kvd {problem}", self.location, chain.path))
+        chain.full_backups().next().is_none().then(|| Problem {
+            kind: ProblemKind::Missing,
+            text: format!("{}/{}/*.kvd {problem}", self.location, chain.path),
+        })
     }
 
-    pub(super) fn describe_gap(&self, object: &Object, first: u64) -> String {
+    pub(super) fn describe_gap(&self, object: &Object, first: u64) -> Problem {
         let last = object.first_index().unwrap_or(object.end.index + 1) - 1;
-        format!("{}/{}/{first:020}-{last:020}_*.entries is missing", self.location, object.directory())
+        let text =
+            format!("{}/{}/{first:020}-{last:020}_*.entries is missing", self.location, object.directory());
+        Problem { kind: ProblemKind::Missing, text }
     }
 
     /// Describes a missing, corrupt or unsupported object. Propagates any other error.
-    fn describe_unusable(&self, object: &Object, error: &io::Error) -> io::Result<String> {
+    fn describe_unusable(&self, object: &Object, error: &io::Error) -> io::Result<Problem> {
         self.allowance.check()?;
         let path = format!("{}/{}", self.location, object.key);
-        match error.kind() {
-            ErrorKind::InvalidData => Ok(format!("{path} is damaged: {error}")),
-            ErrorKind::NotFound => Ok(format!("{path} is missing")),
-            _ if is_unusable(error) => Ok(format!("{path} {UNSUPPORTED}: {error}")),
-            kind => Err(io::Error::new(kind, format!("{}: {error}", object.key))),
-        }
+        let (kind, text) = match error.kind() {
+            ErrorKind::InvalidData => (ProblemKind::Corrupt, format!("{path} is damaged: {error}")),
+            ErrorKind::NotFound => (ProblemKind::Missing, format!("{path} is missing")),
+            _ if is_unusable(error) => (ProblemKind::Unsupported, format!("{path} cannot be read: {error}")),
+            kind => return Err(io::Error::new(kind, format!("{}: {error}", object.key))),
+        };
+        Ok(Problem { kind, text })
     }
 
     /// Loads a full backup. The inner error explains why the object is unusable.
-    pub(super) fn load(&self, chain: &Chain, full: &Object) -> io::Result<Result<Store, String>> {
+    pub(super) fn load(&self, chain: &Chain, full: &Object) -> io::Result<Result<Store, Problem>> {
         let next = chain.full_backups().map(|other| other.end.index).find(|index| *index > full.end.index);
         let entries = chain.entries_between(full.end.index + 1, next.unwrap_or(u64::MAX));
         self.allowance.restart(full.bytes);
@@ -174,7 +195,7 @@ impl Reader<'_> {
         let known_problems = replayed.problems.len();
         loop {
             let mut batch = next_batch(chain, replayed.point.index, goal, &|object| {
-                replayed.problems.iter().any(|problem| problem.contains(&object.key))
+                replayed.problems.iter().any(|problem| problem.text.contains(&object.key))
             });
             if batch.is_empty() {
                 break;

@@ -12,7 +12,7 @@ use raft_core::block::EntryKind;
 use super::catalog::Chain;
 use super::entries::Entries;
 use super::names::Object;
-use super::replay::{Goal, Observer, Reader, Replayed, UNSUPPORTED};
+use super::replay::{Goal, Observer, Problem, ProblemKind, Reader, Replayed};
 use super::selection::{self, MAX_UPLOAD_GAP_MS, RestorePoint};
 use super::target::Location;
 use crate::config::time::{Time, display_restore_point};
@@ -53,7 +53,7 @@ pub(super) struct Coverage {
     pub(super) ranges: Vec<(HistoryPoint, HistoryPoint)>,
     /// The ranges that contain commands without an exact timestamp.
     pub(super) inexact_ranges: Vec<(HistoryPoint, HistoryPoint)>,
-    pub(super) problems: Vec<String>,
+    pub(super) problems: Vec<Problem>,
 }
 
 impl Observer for Coverage {
@@ -229,7 +229,7 @@ pub(super) fn report(
 fn needs_new_chain(coverages: &[(&Chain, Coverage)]) -> bool {
     coverages.iter().max_by_key(|(chain, _)| chain.end().time_ms).is_some_and(|(chain, coverage)| {
         chain.full_backups().next().is_some()
-            && coverage.problems.iter().any(|problem| !problem.contains(UNSUPPORTED))
+            && coverage.problems.iter().any(|problem| problem.kind != ProblemKind::Unsupported)
             && coverage.ranges.last().is_none_or(|(_, last)| last.index < chain.end().index)
     })
 }
@@ -255,7 +255,7 @@ fn healing_steps(location: &Location, cluster: &str) -> String {
          1. Move its directory into another one, outside the target, where its intact ranges stay restorable:\n     \
          {command}\n  \
          2. Leave the nodes running. The leader notices within seconds, and uploads a new full backup.\n  \
-         3. Run kvd snapshot verify again.\n"
+         3. Run kvd snapshot verify again after ten seconds.\n"
     )
 }
 
@@ -308,7 +308,7 @@ fn describe(text: &mut String, reader: &Reader<'_>, coverages: &[(&Chain, Covera
                 display_restore_point(*last)
             );
         }
-        problems.iter().for_each(|problem| _ = writeln!(text, "  {}", printable(problem)));
+        problems.iter().for_each(|problem| _ = writeln!(text, "  {}", printable(&problem.text)));
     }
 }
 

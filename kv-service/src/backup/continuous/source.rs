@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use super::catalog::{Catalog, Chain};
 use super::names::{Directory, Object, is_cluster_id};
-use super::replay::{Goal, Reader, Replayed};
+use super::replay::{Goal, Problem, ProblemKind, Reader, Replayed};
 use super::report::{self, Findings, Listing};
 use super::selection::{self, MAX_UPLOAD_GAP_MS, RestorePoint};
 use super::target::{Location, Target};
@@ -284,7 +284,8 @@ impl ContinuousBackup {
         let source = relisted.as_ref().unwrap_or(self);
         let Selected { chain, replayed } =
             self.with_reader(progress, |reader| source.select_and_restore(reader, point))?;
-        let Replayed { store, point: moment, problems: mut warnings } = replayed;
+        let Replayed { store, point: moment, problems } = replayed;
+        let mut warnings = Problem::texts(problems);
         if is_multi_member {
             source.check_stable(self, chain, moment, point, options)?;
         }
@@ -440,13 +441,13 @@ impl ContinuousBackup {
         replayed
             .problems
             .iter_mut()
-            .for_each(|problem| problem.push_str("; this restore point does not need that object"));
+            .for_each(|problem| problem.text.push_str("; this restore point does not need that object"));
         if let RestorePoint::Time(time_ms) = point {
             replayed.point.time_ms = time_ms;
         }
         if cut.is_some_and(|cut| cut.is_skewed) {
             let warning = "the leader's and the target's clocks disagreed at the requested time; using the leader's clock";
-            replayed.problems.push(warning.to_owned());
+            replayed.problems.push(Problem { kind: ProblemKind::ClockSkew, text: warning.to_owned() });
         }
         Ok(replayed)
     }

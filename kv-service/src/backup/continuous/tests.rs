@@ -22,7 +22,7 @@ use tempfile::TempDir;
 use super::catalog::{Catalog, Chain};
 use super::full::{self, FullBackupDue, IntegrityCache};
 use super::names::{Kind, Object};
-use super::replay::Reader;
+use super::replay::{Problem, Reader};
 use super::report::Coverage;
 use super::target::Target;
 use super::upload_cursor::{Position, Writer};
@@ -94,8 +94,8 @@ impl Fixture {
             let Coverage { ranges, problems, .. } =
                 Coverage::for_chain(&reader, &chain, &self.chains(), listing).expect("the directory exists");
             found.0.extend(ranges.iter().map(|(first, last)| (first.revision, last.revision)));
-            found.1.extend(reader.describe_missing_full(&chain));
-            found.1.extend(problems);
+            found.1.extend(reader.describe_missing_full(&chain).map(|problem| problem.text));
+            found.1.extend(Problem::texts(problems));
         }
         found
     }

@@ -11,7 +11,7 @@ use kv_client::undo::kubernetes::{Namespace, is_terminating, step_between};
 use kv_client::undo::{Action, LaterWrites, Plan, Step};
 
 use super::catalog::Chain;
-use super::replay::{Goal, Observer, Reader, Replayed};
+use super::replay::{Goal, Observer, Problem, Reader, Replayed};
 use super::selection::{self, MAX_UPLOAD_GAP_MS, RestorePoint};
 use super::source::{ContinuousBackup, Selected};
 use super::undo_namespace::NamespacePlanner;
@@ -250,7 +250,7 @@ impl ContinuousBackup {
         plan.as_of = after_mistake.point.revision;
         plan.checked_through = last.point.revision;
         plan.steps = steps.len() as u64;
-        plan.warnings = earlier.problems;
+        plan.warnings = Problem::texts(earlier.problems);
         plan.selects_nothing = steps.is_empty() && !earlier.store.keys().any(|pair| args.contains(pair.key));
         warn_of_later_writes(writes, &last.store, &mut plan);
         Ok((plan, steps))
@@ -275,7 +275,7 @@ impl ContinuousBackup {
             false => Err(BackupError::Incomplete {
                 reason: format!(
                     "{}; undo needs all later entries to avoid overwriting newer changes",
-                    replayed.problems.join("; ")
+                    Problem::texts(replayed.problems).join("; ")
                 ),
             }),
         }

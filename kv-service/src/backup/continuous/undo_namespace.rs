@@ -4,7 +4,7 @@ use kv_client::undo::kubernetes::{Namespace, Timeline};
 use kv_client::undo::{LaterWrites, Lifetime, Plan, Step};
 
 use super::catalog::Chain;
-use super::replay::{Goal, Observer, Reader, Replayed};
+use super::replay::{Goal, Observer, Problem, Reader, Replayed};
 use super::selection::RestorePoint;
 use super::source::{ContinuousBackup, Selected};
 use super::undo::{record_change, warn_of_later_writes};
@@ -138,7 +138,7 @@ impl<'a> NamespacePlanner<'a> {
                         )?;
                         through = full.end.index;
                     }
-                    Err(problem) => self.warnings.push(problem),
+                    Err(problem) => self.warnings.push(problem.text),
                 }
                 if let Some(found) = Lifetime::before_last_deletion(&self.timeline.lifetimes()) {
                     return Ok(Some(found));
@@ -170,7 +170,7 @@ impl<'a> NamespacePlanner<'a> {
         // Only warn about unusable entries: they may hide a later deletion, but cannot affect an earlier restore point.
         let replay = self.reader.replay(chain, &mut replayed, Goal::Index(through), &mut self.timeline);
         replay.map_err(|error| self.backup.read_error(&error))?;
-        self.warnings.append(&mut replayed.problems);
+        self.warnings.extend(Problem::texts(replayed.problems));
         Ok(())
     }
 }

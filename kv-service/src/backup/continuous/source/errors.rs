@@ -3,7 +3,7 @@
 use super::ContinuousBackup;
 use crate::backup::BackupError;
 use crate::backup::continuous::catalog::Chain;
-use crate::backup::continuous::replay::ReplayFailure;
+use crate::backup::continuous::replay::{Problem, ReplayFailure};
 use crate::backup::continuous::selection::{self, RestorePoint};
 use crate::config::time::display_restore_point;
 use crate::store::journal::HistoryPoint;
@@ -95,7 +95,7 @@ impl ContinuousBackup {
             Some(newest) => suggest_earlier_point(newest),
             None => "there is no earlier restore point: kvd snapshot verify lists the later ones".to_owned(),
         };
-        BackupError::Incomplete { reason: format!("{}; {advice}", problems.join("; ")) }
+        BackupError::Incomplete { reason: format!("{}; {advice}", Problem::texts(problems).join("; ")) }
     }
 }
 
