@@ -1,7 +1,7 @@
 //! Moves leadership to a *preferred* member, through an ordinary transfer. No voting rule changes. `[Ongaro §3.10]`
 //!
 //! A preferred follower asks the leader once a second whether it could take over. When the answer has been yes for long
-//! enough (see [`Backoff`]), it records the takeover on disk and requests the transfer. The leader keeps no state.
+//! enough (see [`Backoff`]), it counts the transfer on disk and requests it. The leader keeps no state.
 
 mod backoff;
 
@@ -161,20 +161,20 @@ impl<M: StateMachine> Preference<'_, M> {
         for follower in followers {
             _ = self.ask(follower, LeadRequest::Check(id)).await.ok_or(Obstacle::Partitioned)?;
         }
-        // Count the takeover before it happens, because leading may be what crashes this node.
-        let takeovers = backoff.takeovers().saturating_add(1);
-        files.update(SmallFile::Takeovers, Some(takeovers)).await;
-        if !files.try_load(SmallFile::Takeovers).is_ok_and(|stored| stored == Some(takeovers)) {
-            *backoff = Backoff::new(takeovers);
+        // Count the transfer before it happens, because leading may be what crashes this node.
+        let transfers = backoff.transfers().saturating_add(1);
+        files.update(SmallFile::Takeovers, Some(transfers)).await;
+        if !files.try_load(SmallFile::Takeovers).is_ok_and(|stored| stored == Some(transfers)) {
+            *backoff = Backoff::new(transfers);
             return Err(Obstacle::Unrecorded);
         }
         tracing::info!(%leader, "requesting leadership, because this node is a preferred leader");
         if let Some(Err(refusal)) = self.ask(leader, LeadRequest::Transfer(id)).await {
-            files.update(SmallFile::Takeovers, Some(backoff.takeovers())).await;
+            files.update(SmallFile::Takeovers, Some(backoff.transfers())).await;
             return Err(refusal);
         }
         // A transfer that failed, or whose outcome is unknown, counts too: it may have paused the writes.
-        *backoff = Backoff::new(takeovers);
+        *backoff = Backoff::new(transfers);
         Ok(())
     }
 

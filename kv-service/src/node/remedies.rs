@@ -35,7 +35,6 @@ pub(crate) struct RemedyTexts {
     pub(crate) name_setting: &'static str,
     /// Why this node may join a cluster but not create one.
     pub(crate) join_only_reason: &'static str,
-    pub(crate) add_command: &'static str,
     /// The steps for a new node.
     pub(crate) add_new: &'static str,
     /// The steps for a member that has lost its directory.
@@ -62,7 +61,6 @@ impl RemedyTexts {
         address_setting: "--peer or --advertise-peer",
         name_setting: "--name",
         join_only_reason: "was started with --join-existing",
-        add_command: "kvctl member add",
         add_new: "run kvctl member add",
         replace: REPLACE,
         // Without the server, no node prints this advice, and kv-client is absent.
@@ -88,7 +86,6 @@ impl RemedyTexts {
         address_setting: "--initial-advertise-peer-urls",
         name_setting: "--name",
         join_only_reason: "was started with --initial-cluster-state existing",
-        add_command: "etcdctl member add",
         add_new: "run etcdctl member add, and restart the node with the printed environment variables",
         replace: "if a majority of the members is up, move the data aside, run etcdctl member remove and etcdctl \
              member add, and start this node with the printed environment variables. If a majority is permanently \
@@ -114,7 +111,6 @@ impl RemedyTexts {
         address_setting: "address",
         name_setting: "names",
         join_only_reason: "is not in its own list of replicas",
-        add_command: "add_member",
         add_new: "call add_member",
         replace: "call replace_member on a member",
         replace_running: |_, _, _| Self::LIBRARY.replace.to_owned(),

@@ -130,6 +130,7 @@ fn values_keep_the_meaning_that_they_have_in_etcd() {
         ("--log-package-levels=etcdmain=DEBUG", "ignoring flag --log-package-levels"),
         ("--experimental-backend-bbolt-freelist-type=map", "tunes etcd's database"),
         ("--feature-gates=InitialCorruptCheck=true,SetMemberLocalAddr=true", "ignoring flag --feature-gates"),
+        ("--feature-gates=SetMemberLocalAddr=true", "set --peer-skip-client-san-verification"),
         ("--log-level=fatal", "log = error"),
         ("--log-outputs=default,stdout,/a.log", "log-to = [stderr, stdout, /a.log]"),
         ("--log-outputs=/a.log --enable-log-rotation", "log-to = [stderr]"),

@@ -159,6 +159,13 @@ impl Translation {
                 // This is etcd 3.6's spelling of `--experimental-initial-corrupt-check`.
                 Treatment::Ignored(_)
                     if flag.name == "feature-gates" && text == "InitialCorruptCheck=true" => {}
+                Treatment::Ignored(reason) if flag.name == "feature-gates" && sets_local_address(values) => {
+                    self.warnings.push(format!(
+                        "ignoring {origin}: {reason}. Without SetMemberLocalAddr, this member may dial its peers from an \
+                         address that its certificate does not list; if they refuse it, set \
+                         --peer-skip-client-san-verification on every member"
+                    ));
+                }
                 Treatment::IgnoredIfOn(_) if text == "false" => {}
                 Treatment::Ignored(reason) | Treatment::IgnoredIfOn(reason) => {
                     self.warnings.push(format!("ignoring {origin}: {reason}"))
@@ -423,6 +430,13 @@ impl Translation {
             self.set("slow-request", format_duration(time), values.origin(flag));
         }
     }
+}
+
+fn sets_local_address(values: &FlagValues) -> bool {
+    let is_on = |(name, value): (&str, &str)| {
+        name.trim() == "SetMemberLocalAddr" && boolean(value.trim()) == Some(true)
+    };
+    values.list("feature-gates").iter().any(|gate| gate.split_once('=').is_some_and(is_on))
 }
 
 fn check_feature_gates(values: &FlagValues) -> Result<(), String> {

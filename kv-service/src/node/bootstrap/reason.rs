@@ -144,8 +144,8 @@ impl Reason {
             }
             Self::JoinsExisting => format!(
                 "this node {}, but none of the reachable listed nodes belongs to a cluster. This node serves no \
-                 requests until it is added with {}",
-                remedies.join_only_reason, remedies.add_command
+                 requests until it is added as a new member, or replaces an old one; check that the listed nodes are running",
+                remedies.join_only_reason
             ),
             Self::OtherList { peer, address, found, expected } => format!(
                 "{peer} at {address} has a different {}: {} (this node: {}). The lists must match: {remedy}",

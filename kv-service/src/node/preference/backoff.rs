@@ -1,6 +1,6 @@
 //! How long a preferred member must be healthy before it takes over leadership.
 //!
-//! Each takeover doubles the wait. Ten minutes therefore hold at most five, even if the member loses leadership at
+//! Each transfer doubles the wait. Ten minutes therefore hold at most five, even if the member loses leadership at
 //! once every time. Time is counted in checks, so a suspended process gains nothing.
 
 use std::time::Duration;
@@ -23,23 +23,23 @@ const QUIET_PERIOD: Duration = Duration::from_hours(1);
 const PENALTY: Duration = Duration::from_secs(3);
 
 pub(super) struct Backoff {
-    /// The number of takeovers since the last quiet period.
-    takeovers: u32,
+    /// The number of transfers since the last quiet period.
+    transfers: u32,
     healthy_for: Duration,
     was_leader: bool,
 }
 
 impl Backoff {
-    pub(super) const fn new(takeovers: u32) -> Self {
-        Self { takeovers, healthy_for: Duration::ZERO, was_leader: false }
+    pub(super) const fn new(transfers: u32) -> Self {
+        Self { transfers, healthy_for: Duration::ZERO, was_leader: false }
     }
 
-    pub(super) const fn takeovers(&self) -> u32 {
-        self.takeovers
+    pub(super) const fn transfers(&self) -> u32 {
+        self.transfers
     }
 
     pub(super) fn is_over(&self) -> bool {
-        !self.was_leader && self.healthy_for >= FIRST_WAIT * (1 << self.takeovers.min(MAX_DOUBLINGS))
+        !self.was_leader && self.healthy_for >= FIRST_WAIT * (1 << self.transfers.min(MAX_DOUBLINGS))
     }
 
     pub(super) fn record_leading(&mut self) {
@@ -58,9 +58,9 @@ impl Backoff {
         };
     }
 
-    /// Forgets the takeovers after a quiet period. Returns whether there were any.
+    /// Forgets the transfers after a quiet period. Returns whether there were any.
     pub(super) fn reset_if_quiet(&mut self) -> bool {
-        self.healthy_for >= QUIET_PERIOD && std::mem::take(&mut self.takeovers) > 0
+        self.healthy_for >= QUIET_PERIOD && std::mem::take(&mut self.transfers) > 0
     }
 }
 
@@ -78,13 +78,13 @@ mod tests {
     }
 
     #[test]
-    fn each_takeover_doubles_the_wait_up_to_a_limit() {
-        let waits = [0, 1, 2, 7, 8, u32::MAX].map(|takeovers| checks(Backoff::new(takeovers), &[Ok(())]));
+    fn each_transfer_doubles_the_wait_up_to_a_limit() {
+        let waits = [0, 1, 2, 7, 8, u32::MAX].map(|transfers| checks(Backoff::new(transfers), &[Ok(())]));
         assert_eq!(waits, [10, 20, 40, 1280, 1280, 1280].map(Some));
     }
 
     #[test]
-    fn a_slow_check_delays_the_takeover_and_a_fault_restarts_the_wait() {
+    fn a_slow_check_delays_the_transfer_and_a_fault_restarts_the_wait() {
         let mut results = [Ok(()); 10];
         results[9] = Err(Obstacle::Slow);
         assert_eq!(checks(Backoff::new(1), &results), Some(28));
@@ -110,7 +110,7 @@ mod tests {
                 backoff.reset_if_quiet()
             });
             assert_eq!(resets.collect::<Vec<_>>(), [3600]);
-            assert_eq!(backoff.takeovers(), 0);
+            assert_eq!(backoff.transfers(), 0);
         }
     }
 }
