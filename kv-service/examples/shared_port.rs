@@ -110,10 +110,7 @@ impl Server {
         self.port.abort();
         _ = self.port.await;
         for node in [self.node, self.second_node] {
-            while Arc::strong_count(&node) > 1 {
-                tokio::task::yield_now().await;
-            }
-            Arc::into_inner(node).ok_or("the replica is in use")?.stop().await?;
+            node.stop_shared().await?;
         }
         Ok(())
     }

@@ -99,7 +99,7 @@ impl<M: StateMachine> Replica<M> {
                 Ok(Backup { last, version })
             }))
         };
-        let begun = self.node().read_in_background(Default::default(), begin).await;
+        let begun = self.proposer.read_in_background(self.proposer.deadline(), begin).await;
         let writing =
             begun.and_then(|begun| begun.ok_or(ReadError::StateLost)).map_err(BackupError::Unavailable)?;
         join(writing).await

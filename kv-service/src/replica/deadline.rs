@@ -14,7 +14,7 @@ tokio::task_local! {
 /// Runs `call` with its own timeout, which may be shorter or longer than
 /// [`ExtraOptions::timeout`](super::ExtraOptions::timeout). Unlike with `tokio::time::timeout`, a call that runs out of
 /// time returns its usual error, which says whether it may have taken effect. A command that was not sent in time fails
-/// with [`NotLeader`](super::ProposeError::NotLeader).
+/// with [`NotLeader`](super::ProposeError::NotLeader), even on a healthy leader.
 ///
 /// ```
 /// # use kv_service::replica::{Application, ProposeError, Replica, Simple, with_call_timeout};
@@ -26,8 +26,8 @@ tokio::task_local! {
 /// ```
 ///
 /// All replica calls that `call` awaits share one deadline, but tasks that it spawns do not inherit it. If timeouts are
-/// nested, the earliest deadline applies. The timeout limits the wait for other replicas, and does not interrupt local
-/// work such as a read closure, a digest or the writing of a backup.
+/// nested, the earliest deadline applies. The timeout limits the wait for other replicas and for earlier reads. It does not
+/// interrupt local work that has begun, such as a read closure, a digest or the writing of a backup.
 pub async fn with_call_timeout<T>(timeout: Duration, call: impl Future<Output = T>) -> T {
     let deadline = after(timeout);
     DEADLINE.scope(of_caller().map_or(deadline, |outer| outer.min(deadline)), call).await

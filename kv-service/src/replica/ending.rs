@@ -29,6 +29,8 @@ pub struct Stopped {
     pub reason: String,
     /// The typed reason, if the Raft node halted.
     pub halt: Option<Halt>,
+    /// Whether [`stop_shared`](super::Replica::stop_shared) has stopped the replica, and nothing has failed.
+    pub is_orderly: bool,
 }
 
 pub(super) fn panic_message(panic: &(dyn Any + Send)) -> &str {
@@ -66,9 +68,10 @@ impl ExitWatcher {
                 .map(|panic| format!("a panic after entry {}: {}", applied(), panic_message(panic)));
             let reason = halt.as_ref().map(Halt::to_string).or(panic_reason).or_else(shutdown_reason);
             reason.iter().for_each(|reason| tracing::error!("the replica has stopped: {reason}"));
+            let is_orderly = reason.is_none();
             let reason = reason.unwrap_or_else(|| "the application shut the node down".to_owned());
             *lock(&stored_panic) = panic;
-            sender.send_replace(Some(Stopped { reason, halt }));
+            sender.send_replace(Some(Stopped { reason, halt, is_orderly }));
         });
         watcher
     }
@@ -84,7 +87,11 @@ impl ExitWatcher {
     pub(super) async fn stopped(&self) -> Stopped {
         let stopped =
             self.stopped.clone().wait_for(Option::is_some).await.ok().and_then(|stopped| stopped.clone());
-        stopped.unwrap_or_else(|| Stopped { reason: "the Tokio runtime shut down".to_owned(), halt: None })
+        stopped.unwrap_or_else(|| Stopped {
+            reason: "the Tokio runtime shut down".to_owned(),
+            halt: None,
+            is_orderly: false,
+        })
     }
 
     /// Runs `work`, unless the node exits first.

@@ -9,6 +9,8 @@
 //! [retention]: #elsewhere-in-the-repository
 //! [certificates]: #elsewhere-in-the-repository
 //! [shared_port]: #elsewhere-in-the-repository
+//! [gfs_master]: #elsewhere-in-the-repository
+//! [go_live]: #elsewhere-in-the-repository
 //! [examples]: #elsewhere-in-the-repository
 //!
 // The pages are symlinks into the repository's `docs`, which `cargo package` replaces with copies. Rustdoc uses the first
@@ -28,7 +30,7 @@
 //! | log retention | `docs/sizing.md` |
 //! | certificates | `docs/security.md` |
 //! | releases and cluster upgrades | `docs/upgrading.md` |
-//! | examples, including `shared_port` and `on_disk` | `kv-service/examples` |
+//! | examples, including `shared_port`, `on_disk`, `gfs_master` and `go_live` | `kv-service/examples` |
 
 pub mod database {
     //! A tutorial that replicates SQLite.
@@ -38,6 +40,7 @@ pub mod database {
     //! [comparison]: crate::replica::guide#different-states
     //! [upgrade]: crate::replica::guide#upgrade-the-application
     //! [backups]: crate::replica::guide#backups-and-disaster-recovery
+    //! [sessions]: crate::replica::guide#sessions-and-leader-tasks
     //! [log]: crate::replica::guide#large-states
     //! [on_disk]: crate::replica::guide#elsewhere-in-the-repository
     //!

@@ -75,7 +75,7 @@ impl<M: StateMachine> Replica<M> {
 
     /// Replaces the member `name` with the replica running at `address`. Use this after a member loses its data
     /// directory, because a replica with an empty directory is a new node even if it reuses the name and address. If the
-    /// old member was a learner, so is its replacement.
+    /// old member was a learner, so is its replacement. `name` works as in [`remove_member`](Self::remove_member).
     ///
     /// # Errors
     /// [`MemberError`] states whether the members may have changed.
@@ -87,8 +87,11 @@ impl<M: StateMachine> Replica<M> {
         self.put_member(&members, Some(old), address, target_role).await
     }
 
-    /// Removes the member `name`. A member's name defaults to its address. The leader rejects the removal unless it has
-    /// heard from a majority of the remaining voters within the election timeout. Stop the removed replica afterwards.
+    /// Removes the member with this name or node id. The leader rejects the removal unless it has heard from a majority of
+    /// the remaining voters within the election timeout. Stop the removed replica afterwards.
+    ///
+    /// A member's name defaults to its first address, and stays when it moves. If another member has since taken that
+    /// address, the name is refused as ambiguous.
     ///
     /// # Errors
     /// [`MemberError`] states whether the members may have changed.
@@ -239,6 +242,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     async fn change(&self, change: Change, target_role: MemberRole) -> Result<(), MemberError> {
+        let _pass = self.proposer.gate.enter().ok_or(MemberError::Unavailable(ReadError::Stopped))?;
         let (forwarder, deadline) = (&self.proposer.forwarder, self.proposer.deadline());
         let request = match target_role {
             MemberRole::Learner => {
@@ -272,11 +276,25 @@ impl<M: StateMachine> Replica<M> {
     }
 }
 
+/// Resolves a member's name or node id.
 fn id_of(members: &Configuration, name: &str) -> Result<NodeId, MemberError> {
-    members.member_named(name).map(|member| member.id).ok_or_else(|| {
+    let by_id = || members.member(name.parse().ok()?);
+    let Some(named) = members.member_named(name).or_else(by_id) else {
         let names: Vec<_> = members.members().iter().map(|member| member.name.as_str()).collect();
-        MemberError::Refused(format!("no member has the name {name} (members: {})", names.join(", ")))
-    })
+        return Err(MemberError::Refused(format!(
+            "no member has the name {name} (members: {})",
+            names.join(", ")
+        )));
+    };
+    let has_moved = named.peer_address != name;
+    match members.members().iter().find(|other| has_moved && other.peer_address == name) {
+        None => Ok(named.id),
+        Some(other) => Err(MemberError::Refused(format!(
+            "{name} is the name of member {}, which is now at {}, but also the address of member {}; pass one of these \
+             node ids instead",
+            named.id, named.peer_address, other.id
+        ))),
+    }
 }
 
 /// A member that has moved keeps its name, which by default is its old address. Replacing it could evict a healthy member.

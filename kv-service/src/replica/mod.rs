@@ -52,10 +52,12 @@ mod disk;
 mod encoding;
 mod ending;
 mod fingerprint;
+mod gate;
 // The guide's code blocks are parts of programs, which `cargo xtask test library` builds. They are not doctests.
 #[cfg(all(doc, not(doctest)))]
 pub mod guide;
 mod health;
+mod leading;
 mod members;
 mod old_version;
 mod options;
@@ -68,6 +70,7 @@ mod recovery;
 mod replies;
 mod requests;
 mod schemas;
+mod sessions;
 mod shape;
 #[cfg(any(test, feature = "testing"))]
 pub mod simulation;
@@ -104,10 +107,12 @@ pub use disk::conformance;
 pub use disk::{Batch, DatabaseView, DiskApplication, DiskReplica, OnDisk, SnapshotReader, SnapshotWriter};
 pub use ending::Stopped;
 pub use health::CompareError;
+pub use leading::LeaderTerm;
 pub use members::MemberError;
 pub use old_version::OldVersion;
 pub use options::{ExtraOptions, Options};
 pub use protocol::Difference;
+pub use raft_core::PeerStatus;
 pub use raft_core::block::{Block, EntryKind};
 pub use raft_core::configuration::{Member, MemberRole};
 pub use raft_core::driver::Applied;
@@ -115,11 +120,12 @@ pub use raft_core::error::{Halt, ProposeError, ReadError};
 pub use raft_core::node::Consistency;
 pub use raft_core::snapshot::SnapshotView;
 pub use raft_core::state_machine::{ApplyError, Digester, StateMachine};
-pub use raft_core::types::{EntryId, LogIndex, Term};
+pub use raft_core::types::{EntryId, LogIndex, NodeId, Term};
 pub use raft_net::connector::{Accepted, BoxStream, Connector, Listener};
 #[cfg(feature = "tls")]
 pub use raft_net::tls::TlsFiles;
 pub use recovery::{RecoverError, Survivor};
+pub use sessions::{SessionError, SessionId, Sessions};
 pub use streams::{Event, Events, Leaders, Leadership};
 
 use changes::MembershipChanger;
@@ -178,13 +184,14 @@ impl<A: Application> Replica<Simple<A>> {
     /// * [`ProposeError::TooNew`]: the cluster's version or a member's binary does not support the command, see
     ///   [`Application::VERSION`].
     /// * [`ProposeError::Misread`]: the command would be decoded as a different command.
+    /// * [`ProposeError::NotLeader`]: the command was not sent in time, even if the error names a healthy leader. It is
+    ///   never applied.
     /// * All other errors: the command is never applied.
     ///
     /// # Panics
     /// If postcard does not support the command's type (see [`Application`]). Nothing is proposed in that case.
     pub async fn execute(&self, command: &A::Command) -> Result<A::Reply, ProposeError> {
-        let reply = self.execute_with(application::codec::<A>(), command).await?;
-        Ok(reply.expect("each command has a reply"))
+        self.execute_with(application::codec::<A>(), command, None).await
     }
 
     /// Calls `query` with the state and returns its result. A linearizable read sees all commands that completed on any
@@ -211,13 +218,15 @@ impl<A: Application> Replica<Simple<A>> {
     }
 }
 
-impl<M: StateMachine> Replica<M> {
-    /// Encodes a command for the cluster's current application version, and proposes it.
+impl<R, M: StateMachine<Reply = Option<R>>> Replica<M> {
+    /// Encodes a command for the cluster's current application version, and proposes it. With `own_term`, only this
+    /// replica may append it, and only in that term.
     async fn execute_with<C: Serialize + DeserializeOwned>(
         &self,
         codec: Codec<C>,
         command: &C,
-    ) -> Result<M::Reply, ProposeError> {
+        own_term: Option<Term>,
+    ) -> Result<R, ProposeError> {
         let deadline = self.proposer.deadline();
         let unavailable = |error| match error {
             ReadError::Stopped => ProposeError::Stopped,
@@ -228,8 +237,8 @@ impl<M: StateMachine> Replica<M> {
             match codec.encode(command, version) {
                 Ok(bytes) => {
                     self.schemas.admit(&bytes, version, &self.proposer.forwarder, deadline).await?;
-                    let applied = self.proposer.execute(bytes, version, deadline).await?;
-                    return Ok(applied.reply);
+                    let applied = self.proposer.execute(bytes, version, own_term, deadline).await?;
+                    return Ok(applied.reply.expect("each command has a reply"));
                 }
                 Err(ProposeError::TooNew { .. })
                     if self.versions.wait_for_required_upgrade(version, deadline).await => {}
@@ -237,7 +246,9 @@ impl<M: StateMachine> Replica<M> {
             }
         }
     }
+}
 
+impl<M: StateMachine> Replica<M> {
     /// Replicates an encoded command and returns its reply once this replica has applied it. Works on any replica. The
     /// entry holds exactly these bytes, with no deduplication tag, so unlike [`execute`](Self::execute) this method
     /// retries only attempts that are known to have had no effect.
@@ -245,7 +256,7 @@ impl<M: StateMachine> Replica<M> {
     /// # Errors
     /// [`ProposeError::Unknown`] if the outcome is unknown. Any other error means the command will never be applied.
     pub async fn propose(&self, command: impl Into<Bytes>) -> Result<Applied<M::Reply>, ProposeError> {
-        self.proposer.propose(command.into(), None, self.proposer.deadline()).await
+        self.proposer.propose(command.into(), None, None, self.proposer.deadline()).await
     }
 
     /// Like [`read`](Self::read), for any state machine.
@@ -264,14 +275,16 @@ impl<M: StateMachine> Replica<M> {
     /// reads on this replica wait for it, but heartbeats do not.
     ///
     /// # Errors
-    /// The errors of [`read`](Self::read).
+    /// The errors of [`read`](Self::read), and [`ReadError::Busy`] if `query` has not begun within the timeout. It then
+    /// never runs.
     pub async fn read_state_in_background<R: Send + 'static>(
         &self,
         consistency: Consistency,
         query: impl FnOnce(&M) -> R + Send + 'static,
     ) -> Result<R, ReadError> {
+        let deadline = self.proposer.deadline();
         self.read_state(consistency, |_| ()).await?;
-        self.node().read_in_background(LogIndex::ZERO, |state, _| query(state)).await
+        self.proposer.read_in_background(deadline, |state, _| query(state)).await
     }
 
     /// Whether this replica is the leader. Waits until a leader has confirmed its leadership. The result may be stale by
@@ -291,12 +304,6 @@ impl<M: StateMachine> Replica<M> {
     /// The errors of [`read`](Self::read).
     pub async fn version(&self) -> Result<u32, ReadError> {
         self.versions.current(&self.proposer, self.proposer.deadline()).await
-    }
-
-    /// Waits until the replica has stopped, for example after a disk failure, a panic in `apply` or
-    /// [`stop_shared`](Self::stop_shared). The replica then serves nothing, so the process should exit. A failure is also logged.
-    pub async fn stopped(&self) -> Stopped {
-        self.exit.stopped().await
     }
 
     /// Returns a stream that yields the current leader, then each leader change.

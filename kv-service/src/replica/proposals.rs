@@ -4,7 +4,9 @@
 //! depend on that response, because the local log also shows its outcome (see `node::proposals`).
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,12 +14,13 @@ use raft_core::driver::Applied;
 use raft_core::error::{ProposeError, ReadError};
 use raft_core::node::{Consistency, NodeHandle, Observation};
 use raft_core::state_machine::StateMachine;
-use raft_core::types::{EntryId, Term};
+use raft_core::types::{EntryId, LogIndex, Term};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::deadline;
 use super::encoding::{TRAILER_BYTES, append_trailer};
+use super::gate::Gate;
 use super::protocol::Request;
 use super::replies::Replies;
 use crate::node::calls::forward::{Forwarded, Forwarder, Repeat};
@@ -33,6 +36,7 @@ pub(super) struct Proposer<M: StateMachine> {
     pub(super) tags: Arc<Tags<M::Reply>>,
     pub(super) max_entry_bytes: usize,
     pub(super) timeout: Duration,
+    pub(super) gate: Gate,
 }
 
 enum AttemptOutcome<R> {
@@ -66,24 +70,29 @@ impl<M: StateMachine> Proposer<M> {
         &self,
         mut command: Vec<u8>,
         version: u32,
+        own_term: Option<Term>,
         deadline: Instant,
     ) -> Result<Applied<M::Reply>, ProposeError> {
         let (tag, free) = (self.tags.next(), self.max_entry_bytes.saturating_sub(command.len()));
         // A version 1 command is valid without a trailer. If the trailer does not fit in the entry, append only the
         // tag, and if the tag does not fit either, propose the command untagged.
         match free {
-            ..TAG_BYTES if version == 1 => return self.propose(command.into(), None, deadline).await,
+            ..TAG_BYTES if version == 1 => {
+                return self.propose(command.into(), None, own_term, deadline).await;
+            }
             ..TRAILER_BYTES if version == 1 => command.extend(tag.bytes()),
             _ => append_trailer(&mut command, version, tag.bytes()),
         }
-        self.propose(command.into(), Some(&tag), deadline).await
+        self.propose(command.into(), Some(&tag), own_term, deadline).await
     }
 
-    /// Proposes a command. An untagged command is not retried after an unknown outcome.
+    /// Proposes a command. An untagged command is not retried after an unknown outcome. With `own_term`, the command is
+    /// neither forwarded nor retried in a later term.
     pub(super) async fn propose(
         &self,
         command: Bytes,
         tag: Option<&Tag<M::Reply>>,
+        own_term: Option<Term>,
         deadline: Instant,
     ) -> Result<Applied<M::Reply>, ProposeError> {
         if command.len() > self.max_entry_bytes {
@@ -93,15 +102,20 @@ impl<M: StateMachine> Proposer<M> {
         let observed = self.node.observe();
         let mut last_error = ProposeError::NotLeader { leader: None };
         loop {
-            if observed.has_changed().is_err() {
+            if observed.has_changed().is_err() || self.gate.is_closed() {
                 last_error = ProposeError::Stopped;
             }
             if !is_temporary(&last_error) || Instant::now() >= deadline {
                 return Err(last_error);
             }
             let Observation { term, leader, .. } = *observed.borrow();
+            let is_leader = leader == Some(self.forwarder.id);
+            if own_term.is_some_and(|own| !is_leader || term != own) {
+                return Err(ProposeError::NotLeader { leader });
+            }
             if leader.is_some() {
-                let outcome = match leader == Some(self.forwarder.id) {
+                let _pass = self.gate.enter().ok_or(ProposeError::Stopped)?;
+                let outcome = match is_leader {
                     true => self.submit(command.clone(), tag, term, deadline).await,
                     false => self.forward(command.clone(), tag, term, deadline).await,
                 };
@@ -201,7 +215,10 @@ impl<M: StateMachine> Proposer<M> {
     ) -> Result<R, ReadError> {
         let deadline = self.deadline();
         loop {
-            let Ok(outcome) = timeout_at(deadline, try_read(&self.node, consistency, query)).await else {
+            let pass = self.gate.enter().ok_or(ReadError::Stopped)?;
+            let attempt = timeout_at(deadline, try_read(&self.node, consistency, query)).await;
+            drop(pass);
+            let Ok(outcome) = attempt else {
                 let leader = self.node.observe().borrow().leader;
                 return Err(leader
                     .map_or(ReadError::NotLeader { leader }, |leader| ReadError::Unconfirmed { leader }));
@@ -215,6 +232,27 @@ impl<M: StateMachine> Proposer<M> {
             }
             self.wait_to_retry().await;
         }
+    }
+
+    /// Calls `query` on a background thread, unless the deadline passes while it is queued.
+    pub(super) async fn read_in_background<R: Send + 'static>(
+        &self,
+        deadline: Instant,
+        query: impl FnOnce(&M, EntryId) -> R + Send + 'static,
+    ) -> Result<R, ReadError> {
+        let _pass = self.gate.enter().ok_or(ReadError::Stopped)?;
+        // Whichever comes first sets this: the start of the query, or the deadline.
+        let is_decided = Arc::new(AtomicBool::new(false));
+        let has_timed_out = Arc::clone(&is_decided);
+        let mut read = pin!(self.node.read_in_background(LogIndex::ZERO, move |state, applied| {
+            (!has_timed_out.swap(true, Ordering::Relaxed)).then(|| query(state, applied))
+        }));
+        let result = match timeout_at(deadline, &mut read).await {
+            Ok(result) => result?,
+            Err(_) if is_decided.swap(true, Ordering::Relaxed) => read.await?,
+            Err(_) => None,
+        };
+        result.ok_or_else(|| ReadError::Busy { waiting: self.gate.calls() })
     }
 
     pub(super) async fn wait_to_retry(&self) {
@@ -234,6 +272,10 @@ async fn try_read<M: StateMachine, R: Send + 'static, F: FnOnce(&M, EntryId) -> 
 ) -> Result<R, (ReadError, Option<F>)> {
     let (done, outcome) = oneshot::channel();
     let callback = move |state: Result<(&M, EntryId), ReadError>| {
+        // The caller has timed out or was cancelled.
+        if done.is_closed() {
+            return;
+        }
         drop(done.send(match state {
             Ok((state, applied)) => Ok(catch_unwind(AssertUnwindSafe(|| query(state, applied)))),
             Err(error) => Err((error, Some(query))),

@@ -1,6 +1,6 @@
 //! Replica startup: opens the data directory, then starts the Raft node and the background tasks.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use raft_core::block::Block;
 use raft_core::fs::StdFs;
@@ -13,6 +13,7 @@ use tokio::task::spawn_blocking;
 
 use super::comparison::Comparison;
 use super::ending::{self, ExitWatcher};
+use super::gate::Gate;
 use super::members::address::AddressRecorder;
 use super::proof::{Replay, ReplayCheck};
 use super::proposals::Proposer;
@@ -81,6 +82,7 @@ fn launch<M: StateMachine>(
         forwarder: forwarder.clone(),
         connector: Arc::clone(&connector),
         local: local.clone(),
+        refusals: Mutex::default(),
     });
     let handler_parts = HandlerParts {
         supported,
@@ -98,7 +100,15 @@ fn launch<M: StateMachine>(
     let rpc_server = calls::Server::start(streams, Arc::clone(&requests));
     let replica = Replica {
         exit: ExitWatcher::watch(task, move || exit_tags.last_seen().max(restored), stop_reason),
-        proposer: Proposer { node, forwarder, replies, tags, max_entry_bytes, timeout: extra.timeout },
+        proposer: Proposer {
+            node,
+            forwarder,
+            replies,
+            tags,
+            max_entry_bytes,
+            timeout: extra.timeout,
+            gate: Gate::default(),
+        },
         versions: Arc::clone(&requests.versions),
         comparison: Arc::clone(&requests.comparison),
         schemas: Arc::clone(&requests.schemas),

@@ -1,4 +1,4 @@
-//! Replica shutdown: transfers leadership, then releases the port, the database and the data directory.
+//! Replica shutdown: drains the calls, transfers leadership, then releases the port, the database and the data directory.
 
 use std::sync::{Arc, Mutex};
 
@@ -7,10 +7,14 @@ use raft_core::state_machine::StateMachine;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
 
-use super::{Replica, ending, lock};
+use super::{Replica, Stopped, deadline, ending, lock};
 use crate::node::data_dir::DataDirectory;
 use crate::node::{calls, peer_records, wiring};
+
+/// How many election timeouts a stop waits for the calls that are on their way. That outlasts a failover.
+const DRAIN_ELECTION_TIMEOUTS: u32 = 10;
 
 /// What a replica releases when it stops, even if the [`Replica`] lives on in an `Arc`.
 pub(super) struct Resources {
@@ -67,8 +71,9 @@ impl<M: StateMachine> Replica<M> {
         self.stop_shared().await
     }
 
-    /// Like [`stop`](Self::stop), for a replica that other tasks still hold, for example in an `Arc`. Their calls fail with
-    /// `Stopped`, or with `Unknown` if a command or membership change was already on its way.
+    /// Like [`stop`](Self::stop), for a replica that other tasks still hold, for example in an `Arc`. Their new calls fail
+    /// with `Stopped`, which means that they had no effect. Calls that are on their way get up to ten election timeouts to
+    /// finish, or less under [`with_call_timeout`](super::with_call_timeout). Only those that take longer end as `Unknown`.
     ///
     /// Repeated and concurrent calls wait for the same stop, and return the same result. Once begun, the stop continues
     /// even if this future is dropped.
@@ -82,10 +87,24 @@ impl<M: StateMachine> Replica<M> {
         let Resources { runtime, in_use, stop_task, held } = &self.resources;
         let held = lock(held).take();
         if let Some(held) = held {
+            self.proposer.gate.close();
             lock(stop_task).spawn_on(self.release(held), runtime);
         }
         in_use.closed().await;
         self.exit.result().await
+    }
+
+    /// Waits until the replica has stopped. After a failure, such as a disk error or a panic in `apply`, it returns at once,
+    /// and the process should exit. After [`stop_shared`](Self::stop_shared), it returns when the port, the directory and
+    /// the database are released. [`Stopped::is_orderly`] tells the two apart.
+    pub async fn stopped(&self) -> Stopped {
+        let mut stopped = self.exit.stopped().await;
+        // The application can also shut the node down directly, which releases nothing.
+        stopped.is_orderly &= self.proposer.gate.is_closed();
+        if stopped.is_orderly {
+            self.resources.in_use.closed().await;
+        }
+        stopped
     }
 
     fn release(&self, mut held: Held) -> impl Future<Output = ()> + Send + use<M> {
@@ -94,7 +113,11 @@ impl<M: StateMachine> Replica<M> {
         let comparison = Arc::clone(&self.comparison);
         let schemas = Arc::clone(&self.schemas);
         let exit = self.exit.clone();
+        let gate = self.proposer.gate.clone();
+        let longest_drain = Instant::now() + election_timeout * DRAIN_ELECTION_TIMEOUTS;
+        let drain_deadline = deadline::of_caller().map_or(longest_drain, |own| own.min(longest_drain));
         async move {
+            _ = timeout_at(drain_deadline, gate.drained()).await;
             comparison.before_stop().await;
             wiring::transfer_leadership(&node, election_timeout).await;
             held.rpc_server.close().await;

@@ -6,8 +6,10 @@ mod digests;
 mod disasters;
 mod failures;
 mod large_states;
+mod leading;
 mod mistakes;
 mod on_disk;
+mod orderly_stop;
 mod preferred_leader;
 mod versions;
 

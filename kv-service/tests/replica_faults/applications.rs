@@ -10,7 +10,7 @@ use std::{fs, thread};
 
 use kv_service::replica::{
     Application, ApplyError, Batch, DatabaseView, DiskApplication, EntryId, OldCommands, OldVersion,
-    SnapshotReader, digest_of,
+    SessionError, SessionId, Sessions, SnapshotReader, digest_of,
 };
 use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
@@ -19,6 +19,8 @@ use crate::tally::Tally;
 
 /// The number of transactions after which a database writes its file.
 const CHECKPOINT_INTERVAL: u64 = 50;
+
+pub(crate) const MAX_SESSIONS: u64 = 3;
 
 thread_local! {
     /// Set on the threads of a run's runtime. A state cannot hold it, because a snapshot replaces the whole state.
@@ -49,26 +51,50 @@ fn delay_digest() {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum Command {
     Append(u64),
-    /// Version 1 has no such command.
+    /// Version 1 has neither this command nor the later ones.
     NewAppend(u64),
+    /// Opens a session with this nonce.
+    Open(u64),
+    InSession {
+        session: SessionId,
+        request: u64,
+        id: u64,
+    },
 }
 
 impl Command {
-    pub(crate) const fn id(self) -> u64 {
-        let (Self::Append(id) | Self::NewAppend(id)) = self;
-        id
+    /// The id that an old binary appends. It knows only `Append`, and executes that instead of `NewAppend`.
+    pub(crate) const fn id_for_old_binary(self) -> Option<u64> {
+        match self {
+            Self::Append(id) | Self::NewAppend(id) => Some(id),
+            Self::Open(_) | Self::InSession { .. } => None,
+        }
     }
 
     const fn to_old(self) -> Option<u64> {
         match self {
             Self::Append(id) => Some(id),
-            Self::NewAppend(_) => None,
+            _ => None,
         }
     }
 }
 
-/// The end of a journal. A read returns the current one, and a write the one that it replaces.
 #[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Reply {
+    Appended(Tail),
+    Opened(SessionId),
+    Refused(SessionError),
+}
+
+impl Reply {
+    pub(crate) fn tail(self) -> Tail {
+        let Self::Appended(tail) = self else { panic!("an append returns {self:?}") };
+        tail
+    }
+}
+
+/// The end of a journal. A read returns the current one, and a write the one that it replaces.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Tail {
     pub(crate) length: usize,
     pub(crate) last: Option<u64>,
@@ -101,33 +127,50 @@ impl Application for OldJournal {
 }
 
 /// Version 2.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Journal {
     pub(crate) ids: Vec<u64>,
     /// The number of commands that were applied with the rules of version 2.
     pub(crate) new_commands: u64,
+    sessions: Sessions<Tail>,
+}
+
+impl Default for Journal {
+    fn default() -> Self {
+        Self { ids: Vec::new(), new_commands: 0, sessions: Sessions::new(MAX_SESSIONS) }
+    }
 }
 
 impl Application for Journal {
     type Command = Command;
-    type Reply = Tail;
+    type Reply = Reply;
     const VERSION: u32 = 2;
 
-    fn apply(&mut self, command: Command) -> Tail {
+    fn apply(&mut self, command: Command) -> Reply {
         self.apply_at(Self::VERSION, command)
     }
 
-    fn apply_at(&mut self, version: u32, command: Command) -> Tail {
-        let before = Tail::of(&self.ids);
-        self.ids.push(command.id());
+    fn apply_at(&mut self, version: u32, command: Command) -> Reply {
         self.new_commands += u64::from(version >= 2);
-        before
+        let mut append = |id| {
+            let before = Tail::of(&self.ids);
+            self.ids.push(id);
+            before
+        };
+        match command {
+            Command::Append(id) | Command::NewAppend(id) => Reply::Appended(append(id)),
+            Command::Open(nonce) => Reply::Opened(self.sessions.open(nonce)),
+            Command::InSession { session, request, id } => self
+                .sessions
+                .apply(session, request, || append(id))
+                .map_or_else(Reply::Refused, Reply::Appended),
+        }
     }
 
     fn old_version(_: u32) -> Option<OldVersion<Self>> {
         let old = OldVersion::commands(Command::Append, |command: &Command| command.to_old());
         Some(old.state(
-            |OldJournal(ids)| Self { ids, new_commands: 0 },
+            |OldJournal(ids)| Self { ids, ..Self::default() },
             |journal: &Self| OldJournal(journal.ids.clone()),
         ))
     }
@@ -167,14 +210,14 @@ impl<const VERSION: u32> Database<VERSION> {
 
 impl<const VERSION: u32> DiskApplication for Database<VERSION> {
     type Command = Command;
-    type Reply = Tail;
+    type Reply = Reply;
     const VERSION: u32 = VERSION;
 
     fn applied(&self) -> Result<EntryId, ApplyError> {
         Ok(self.applied)
     }
 
-    fn apply(&mut self, batch: Batch<Command>) -> Result<Vec<Tail>, ApplyError> {
+    fn apply(&mut self, batch: Batch<Command>) -> Result<Vec<Reply>, ApplyError> {
         if batch.previous != self.applied {
             return Err("the batch does not follow the stored entry".into());
         }
@@ -194,7 +237,7 @@ impl<const VERSION: u32> DiskApplication for Database<VERSION> {
         Ok(Box::new(move |snapshot| {
             snapshot.record(&journal.ids)?;
             if snapshot.version() >= 2 {
-                snapshot.record(&journal.new_commands)?;
+                snapshot.checked_record(&(journal.new_commands, journal.sessions))?;
             }
             Ok(applied)
         }))
@@ -209,8 +252,11 @@ impl<const VERSION: u32> DiskApplication for Database<VERSION> {
     }
 
     fn restore(&mut self, snapshot: &mut SnapshotReader<'_>) -> Result<(), ApplyError> {
-        self.journal.ids = snapshot.record()?.ok_or("the snapshot is empty")?;
-        self.journal.new_commands = snapshot.record()?.unwrap_or(0);
+        let ids = snapshot.record()?.ok_or("the snapshot is empty")?;
+        self.journal = match snapshot.record()? {
+            Some((new_commands, sessions)) => Journal { ids, new_commands, sessions },
+            None => Journal { ids, ..Journal::default() },
+        };
         self.applied = snapshot.finish()?;
         if let Some(tally) = self.tally.get() {
             tally.count("snapshots installed in a database");

@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
-use crate::applications::{Command, Tail};
+use crate::applications::{Command, Reply, Tail};
 use crate::cluster::Cluster;
 use crate::history::{Call, Operation};
 use crate::schedule::REPLICAS;
@@ -21,6 +21,13 @@ pub(crate) struct Callers<'a> {
     pub(crate) calls: RefCell<Vec<Call>>,
     last_id: Cell<u64>,
     is_stopping: Cell<bool>,
+}
+
+/// A write that counts as interrupted until [`Callers::end_write`].
+pub(crate) struct PendingWrite {
+    pub(crate) id: u64,
+    /// Its position in `Callers::calls`.
+    at: usize,
 }
 
 impl<'a> Callers<'a> {
@@ -38,6 +45,10 @@ impl<'a> Callers<'a> {
 
     pub(crate) fn stop(&self) {
         self.is_stopping.set(true);
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.is_stopping.get()
     }
 
     async fn keep_calling(&self, replica: usize, mut dice: StdRng) {
@@ -62,23 +73,40 @@ impl<'a> Callers<'a> {
         if !slot.is_running() {
             return None;
         }
+        let write = self.begin_write();
+        let result = slot.call(async |node| node.request(command(write.id)).await.map(Reply::tail)).await;
+        self.end_write(&write, replica, result);
+        result
+    }
+
+    pub(crate) fn begin_write(&self) -> PendingWrite {
         let id = self.last_id.get() + 1;
         self.last_id.set(id);
-        let began = self.cluster.now();
-        let result = slot.call(async |node| node.execute(command(id)).await).await;
-        self.record(replica, began, Operation::Write { id, result });
-        result
+        self.record(None, self.cluster.now(), Operation::Write { id, result: None });
+        PendingWrite { id, at: self.calls.borrow().len() - 1 }
+    }
+
+    pub(crate) fn end_write(
+        &self,
+        write: &PendingWrite,
+        replica: usize,
+        result: Option<Result<Tail, ProposeError>>,
+    ) {
+        let call = &mut self.calls.borrow_mut()[write.at];
+        call.replica = Some(replica);
+        call.ended = self.cluster.now();
+        call.operation = Operation::Write { id: write.id, result };
     }
 
     async fn read(&self, replica: usize, consistency: Consistency, operation: fn(Tail) -> Operation) {
         let began = self.cluster.now();
         let result = self.cluster.slots[replica].call(async |node| node.tail(consistency).await).await;
         if let Some(Ok(tail)) = result {
-            self.record(replica, began, operation(tail));
+            self.record(Some(replica), began, operation(tail));
         }
     }
 
-    fn record(&self, replica: usize, began: Duration, operation: Operation) {
+    fn record(&self, replica: Option<usize>, began: Duration, operation: Operation) {
         self.calls.borrow_mut().push(Call { replica, began, ended: self.cluster.now(), operation });
     }
 }

@@ -60,7 +60,7 @@ impl Slot {
         self.running.borrow().is_some()
     }
 
-    fn is_leader(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         let leads = |node: &Node| with_replica!(node, replica => replica.leaders().next().now_or_never());
         self.running.borrow().as_deref().and_then(leads).flatten().is_some_and(|now| now.is_leader)
     }
@@ -71,7 +71,8 @@ impl Slot {
         while Rc::strong_count(&node) > 1 {
             tokio::task::yield_now().await;
         }
-        if let Some(stopped) = with_replica!(&*node, replica => replica.stopped().now_or_never()) {
+        let stopped = with_replica!(&*node, replica => replica.stopped().now_or_never());
+        if let Some(stopped) = stopped.filter(|stopped| !stopped.is_orderly) {
             return Err(Violation { rule: "KeepsRunning", detail: format!("{}: {stopped}", self.name) });
         }
         if let Some(difference) = with_replica!(&*node, replica => replica.difference()) {

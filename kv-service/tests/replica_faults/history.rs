@@ -12,7 +12,7 @@ use crate::tally::Tally;
 
 #[derive(Debug)]
 pub(crate) enum Operation {
-    /// The result is `None` if the replica ended during the call.
+    /// The result is `None` if the call was interrupted, or its session has expired.
     Write {
         id: u64,
         result: Option<Result<Tail, ProposeError>>,
@@ -23,7 +23,8 @@ pub(crate) enum Operation {
 
 #[derive(Debug)]
 pub(crate) struct Call {
-    pub(crate) replica: usize,
+    /// The replica at which the call has ended.
+    pub(crate) replica: Option<usize>,
     pub(crate) began: Duration,
     pub(crate) ended: Duration,
     pub(crate) operation: Operation,
@@ -55,7 +56,7 @@ pub(crate) struct History<'a> {
 }
 
 fn violation(rule: &'static str, call: &Call, text: &str) -> Violation {
-    Violation { rule, detail: format!("on r{}, {text}: {call:?}", call.replica) }
+    Violation { rule, detail: format!("{text}: {call:?}") }
 }
 
 impl<'a> History<'a> {

@@ -14,10 +14,13 @@ mod callers;
 mod cluster;
 mod expectations;
 mod history;
+mod leader_tasks;
 mod network;
 mod node;
+mod orderly_stop;
 mod run;
 mod schedule;
+mod session_clients;
 mod tally;
 
 use std::collections::BTreeSet;

@@ -7,7 +7,7 @@ use kv_service::replica::{
     Simple, StartError,
 };
 
-use crate::applications::{Command, Database, Journal, OldJournal, Tail};
+use crate::applications::{Command, Database, Journal, OldJournal, Reply, Tail};
 use crate::tally::Tally;
 
 pub(crate) enum Node {
@@ -59,12 +59,12 @@ impl Node {
         }
     }
 
-    /// An old binary knows only `Append`, and executes that instead of a new command.
-    pub(crate) async fn execute(&self, command: Command) -> Result<Tail, ProposeError> {
+    pub(crate) async fn request(&self, command: Command) -> Result<Reply, ProposeError> {
+        let old_id = command.id_for_old_binary().ok_or(ProposeError::TooNew { version: 1 });
         match self {
-            Self::OldInMemory(replica) => replica.execute(&command.id()).await,
+            Self::OldInMemory(replica) => replica.execute(&old_id?).await.map(Reply::Appended),
             Self::InMemory(replica) => replica.execute(&command).await,
-            Self::OldOnDisk(replica) => replica.execute(&Command::Append(command.id())).await,
+            Self::OldOnDisk(replica) => replica.execute(&Command::Append(old_id?)).await,
             Self::OnDisk(replica) => replica.execute(&command).await,
         }
     }

@@ -9,15 +9,16 @@ use futures_util::future::{join_all, try_join_all};
 use kv_service::replica::{Consistency, MemberRole};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::Violation;
 use crate::applications::{Command, DIGEST_DELAY, DigestDelay, Journal};
 use crate::callers::Callers;
 use crate::cluster::{Cluster, Slot};
 use crate::expectations::{Members, all_are_healthy, all_serve, common_state};
 use crate::history::History;
+use crate::leader_tasks::LeaderTasks;
 use crate::node::{Node, with_replica};
-use crate::schedule::{Change, FOUNDERS, Fault, REPLICAS, Schedule};
+use crate::schedule::{Change, FOUNDERS, Fault, REPLICAS, Schedule, Target};
 use crate::tally::Tally;
+use crate::{Violation, orderly_stop, session_clients};
 
 /// How long the cluster may take to form, and to recover once the faults have ended.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,6 +40,7 @@ pub(crate) fn run(schedule: &Schedule) -> Outcome {
         schedule,
         cluster: &cluster,
         callers: Callers::new(&cluster),
+        leader_tasks: LeaderTasks::new(&cluster),
         digest_delay: Arc::clone(&digest_delay),
         members: RefCell::new((0..FOUNDERS).map(|founder| (founder, MemberRole::Voter)).collect()),
         faults_ended: Cell::new(None),
@@ -53,6 +55,7 @@ pub(crate) fn run(schedule: &Schedule) -> Outcome {
         .expect("a runtime");
     let mut porcupine_lines = String::new();
     let verdict = runtime.block_on(run.run()).and_then(|journal| {
+        run.leader_tasks.check(&journal.ids)?;
         let calls = run.callers.calls.borrow();
         let history = History::new(&calls, &journal.ids, &tally)?;
         porcupine_lines = history.porcupine_lines(schedule.seed);
@@ -65,6 +68,7 @@ struct Run<'a> {
     schedule: &'a Schedule,
     cluster: &'a Cluster,
     callers: Callers<'a>,
+    leader_tasks: LeaderTasks<'a>,
     digest_delay: Arc<DigestDelay>,
     /// The members, according to the changes that are complete.
     members: RefCell<Members>,
@@ -78,6 +82,7 @@ impl Run<'_> {
     async fn run(&self) -> Result<Journal, Violation> {
         let result = tokio::select! {
             result = self.run_phases() => result,
+            () = self.leader_tasks.run(&self.callers) => unreachable!(),
             _ = join_all(self.cluster.slots.iter().map(|slot| self.count_snapshots(slot))) => unreachable!(),
         };
         // A replica that has halted or diverged explains a failure better than the timeout that follows from it.
@@ -95,11 +100,16 @@ impl Run<'_> {
         let began = Instant::now();
         let disturbed = async {
             tokio::select! {
-                violation = self.inject_faults(began) => Err(violation),
-                result = self.change_members_and_recover(began) => result,
+                violation = self.inject_faults(began) => return Err(violation),
+                result = self.change_members_and_recover(began) => result?,
             }
+            orderly_stop::restart_under_load(self.cluster, &self.callers, self.member_to_stop().await)
+                .await?;
+            self.callers.stop();
+            Ok(())
         };
-        tokio::try_join!(disturbed, self.callers.run(self.schedule.seed).map(Ok))?;
+        let clients = session_clients::run(self.cluster, &self.callers, self.schedule.seed);
+        tokio::try_join!(disturbed, self.callers.run(self.schedule.seed).map(Ok), clients)?;
 
         let converges = self.retry(async |members| common_state(self.cluster, members).await);
         timeout(TIMEOUT, converges).await.map_err(|_| self.timed_out("EqualStates"))
@@ -161,8 +171,16 @@ impl Run<'_> {
         let took = self.retry(recovery).await;
         self.cluster.note(format_args!("the cluster has recovered in {took:.1?}"));
         self.cluster.tally.record_recovery(took);
-        self.callers.stop();
         Ok(())
+    }
+
+    /// The leader for every third seed, and otherwise another member.
+    async fn member_to_stop(&self) -> usize {
+        let leader = self.cluster.resolve(Target::Leader).await;
+        let wants_leader = self.schedule.seed.is_multiple_of(3);
+        let members = self.members.borrow();
+        let chosen = members.keys().max_by_key(|member| (**member == leader) == wants_leader);
+        *chosen.expect("a cluster has members")
     }
 
     /// Repeats the change until a member confirms it, as an operator would.

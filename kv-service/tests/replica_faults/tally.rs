@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 /// The events that a run must contain.
-const REQUIRED: [&str; 19] = [
+const REQUIRED: [&str; 26] = [
     "kills",
     "kills of a leader",
     "clean stops",
@@ -26,6 +26,13 @@ const REQUIRED: [&str; 19] = [
     "writes unknown and applied",
     "writes unknown and not applied",
     "stale serializable reads",
+    "requests retried after an unknown outcome",
+    "replies repeated",
+    "sessions expired",
+    "writes of a leader's task",
+    "writes of a deposed leader's task refused",
+    "leaders stopped under load",
+    "followers stopped under load",
 ];
 
 #[derive(Default)]

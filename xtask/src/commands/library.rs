@@ -52,6 +52,7 @@ pub(crate) fn run() -> Result<ExitCode> {
     test_failover(&bank)?;
     test_shared_port(&dependencies)?;
     test_readme()?;
+    recipes::test_seats(&bank, &guide)?;
 
     released::test_library_upgrade(&bank, &with_production_snippets(source, &guide)?)?;
     recipes::run(&bank)?;

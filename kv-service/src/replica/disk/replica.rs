@@ -9,7 +9,7 @@ use super::DiskApplication;
 use super::state_machine::{OnDisk, codec};
 use crate::node::StartError;
 use crate::replica::start::start;
-use crate::replica::{Replica, ReplicaBuilder};
+use crate::replica::{LeaderTerm, Replica, ReplicaBuilder};
 
 /// A running replica of a [`DiskApplication`], started by [`ReplicaBuilder::start_on_disk`]. It dereferences to
 /// [`Replica`], which provides membership changes, backups, health checks and metrics.
@@ -44,15 +44,14 @@ impl<A: DiskApplication> DiskReplica<A> {
     /// # Panics
     /// If postcard does not support the command's type. Nothing is proposed in that case.
     pub async fn execute(&self, command: &A::Command) -> Result<A::Reply, ProposeError> {
-        let reply = self.replica.execute_with(codec::<A>(), command).await?;
-        Ok(reply.expect("each command has a reply"))
+        self.replica.execute_with(codec::<A>(), command, None).await
     }
 
     /// Runs `query` on a blocking thread. It delays this replica's commands and other reads, but not heartbeats. To run
     /// queries in parallel, pass an empty closure as a read barrier, then query over your own database connection.
     ///
     /// # Errors
-    /// The errors of [`Replica::read`].
+    /// The errors of [`Replica::read_state_in_background`].
     ///
     /// # Panics
     /// If `query` panics. The replica keeps running.
@@ -71,6 +70,20 @@ impl<A: DiskApplication> DiskReplica<A> {
     /// [`Halt`] if the replica had already stopped by itself.
     pub async fn stop(self) -> Result<(), Halt> {
         self.replica.stop().await
+    }
+}
+
+impl<A: DiskApplication> LeaderTerm<'_, OnDisk<A>> {
+    /// Like [`DiskReplica::execute`], but only in this term.
+    ///
+    /// # Errors
+    /// [`ProposeError::NotLeader`] once this replica has stopped leading in this term, and the errors of
+    /// [`Replica::execute`].
+    ///
+    /// # Panics
+    /// If postcard does not support the command's type.
+    pub async fn execute(self, command: &A::Command) -> Result<A::Reply, ProposeError> {
+        self.replica.execute_with(codec::<A>(), command, Some(self.term())).await
     }
 }
 

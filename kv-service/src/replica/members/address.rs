@@ -4,7 +4,8 @@
 //! responds at its recorded address. A request is thus only a hint, which any member may repeat or pass on. Neither a
 //! stale request nor a copy of a running member can replace an address that works.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,8 +21,8 @@ use crate::node::bootstrap::{GREETING_TIMEOUT, Introduction, MAX_GREETING_TIMEOU
 use crate::node::calls::call_once;
 use crate::node::calls::forward::Forwarder;
 use crate::node::reconfiguration::change_members;
-use crate::replica::Address;
 use crate::replica::protocol::Request;
+use crate::replica::{Address, lock};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -33,6 +34,8 @@ pub(in crate::replica) struct AddressRecorder<M: StateMachine> {
     pub(in crate::replica) forwarder: Forwarder,
     pub(in crate::replica) connector: Arc<dyn Connector>,
     pub(in crate::replica) local: Local,
+    /// The logged reason for keeping each member's address. A member behind a proxy repeats its request forever.
+    pub(in crate::replica) refusals: Mutex<BTreeMap<NodeId, &'static str>>,
 }
 
 impl<M: StateMachine> AddressRecorder<M> {
@@ -86,31 +89,52 @@ impl<M: StateMachine> AddressRecorder<M> {
     }
 
     /// Makes one attempt to record `address` for member `id`. A follower passes the request on to its leader.
-    pub(in crate::replica) async fn record(&self, id: NodeId, address: String) -> Option<()> {
+    pub(in crate::replica) async fn record(&self, id: NodeId, address: String) {
         let now = self.node.observe().borrow().clone();
-        if now.leader? != self.local.node_id {
-            self.send(now.leader?, id, address).await;
-            return None;
+        let Some(leader) = now.leader else { return };
+        if leader != self.local.node_id {
+            return self.send(leader, id, address).await;
         }
-        let old = now.configuration?.member(id)?.peer_address.clone();
-        let is_dialable = address.parse::<Address>().is_ok_and(|address| !address.is_unspecified());
-        (is_dialable && old != address).then_some(())?;
+        let recorded = now.configuration.as_ref().and_then(|members| members.member(id));
+        let Some(old) = recorded.map(|member| &member.peer_address).filter(|old| **old != address) else {
+            return;
+        };
+        match self.replace(id, old, &address).await {
+            Ok(()) => {
+                lock(&self.refusals).remove(&id);
+                tracing::info!(member = %id, from = old, to = address, "recorded a member's new address");
+            }
+            Err(reason) if lock(&self.refusals).insert(id, reason) != Some(reason) => {
+                tracing::info!(member = %id, from = old, to = address, reason, "did not record a member's new address");
+            }
+            Err(_) => {}
+        }
+    }
+
+    /// Enforces invariant `the leader checks`. The error is the reason for keeping `old`.
+    async fn replace(&self, id: NodeId, old: &str, address: &str) -> Result<(), &'static str> {
+        if !address.parse::<Address>().is_ok_and(|address| !address.is_unspecified()) {
+            return Err("other members cannot dial it");
+        }
         // Behind NAT, a leader may be unable to dial its own address.
         let is_own = id == self.local.node_id && address == self.local.peer_address;
-        let is_there = is_own || self.responds_at(id, &address, MAX_GREETING_TIMEOUT).await;
-        (is_there && !self.responds_at(id, &old, GREETING_TIMEOUT).await).then_some(())?;
+        if !is_own && !self.responds_at(id, address, MAX_GREETING_TIMEOUT).await {
+            return Err("the member does not respond there");
+        }
+        if self.responds_at(id, old, GREETING_TIMEOUT).await {
+            return Err("the member still responds at its recorded address");
+        }
         let plan = |members: &Configuration| {
             let mut member =
                 members.member(id).filter(|member| member.peer_address == old).ok_or(())?.clone();
-            member.peer_address.clone_from(&address);
+            address.clone_into(&mut member.peer_address);
             if member.client_address == old {
-                member.client_address.clone_from(&address);
+                address.clone_into(&mut member.client_address);
             }
             Ok::<_, ()>((vec![MemberChange::Put(member)], Default::default()))
         };
-        change_members(&self.node, None, Instant::now() + RETRY_DELAY, plan).await.ok()?;
-        tracing::info!(member = %id, from = old, to = address, "recorded a member's new address");
-        Some(())
+        let changed = change_members(&self.node, None, Instant::now() + RETRY_DELAY, plan).await;
+        changed.map(drop).map_err(|_| "the membership change did not complete; the member will ask again")
     }
 
     async fn responds_at(&self, id: NodeId, address: &str, limit: Duration) -> bool {

@@ -198,3 +198,10 @@ fn the_panic_hook_gets_all_panics_except_those_of_a_probe() {
     child.arg("the_panic_hook_gets_all_panics_except_those_of_a_probe").env(CHILD, "1");
     assert_eq!(child.output().unwrap().status.code(), Some(7));
 }
+
+#[test]
+fn the_probe_sees_the_replies_in_sessions() {
+    use crate::replica::{SessionError, Sessions};
+    assert_eq!(unknown::<(Sessions<Result<u64, SessionError>>, Role)>(), Vec::<String>::new());
+    assert!(changes::<Sessions<u64>, Sessions<i64>>().misread().is_some());
+}

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::FutureExt;
-use futures_util::future::join_all;
+use futures_util::future::{join_all, select};
 use kv_service::replica::Consistency::Linearizable;
 use kv_service::replica::{
     ApplyError, Batch, BoxStream, CompareError, Connector, DatabaseView, DiskApplication, EntryId,
@@ -161,12 +161,13 @@ async fn a_shared_stop_closes_the_database_and_outlasts_a_backup() {
     .await;
 
     assert!(replica.stop_shared().now_or_never().is_none());
-    ends(replica.stopped()).await;
-    let early = timeout(4 * SHORT, replica.stop_shared()).await;
+    let early =
+        timeout(4 * SHORT, select(pin!(replica.stop_shared()), pin!(replica.stopped()))).await.map(drop);
     gate.close();
     assert!(early.is_err(), "the view keeps the database open");
-    ends(replica.stop_shared()).await.unwrap();
+    assert!(ends(replica.stopped()).await.is_orderly);
     assert_eq!(Arc::strong_count(&gate), 1);
+    ends(replica.stop_shared()).await.unwrap();
     backup.await.unwrap();
     assert_eq!(ends(replica.read(Linearizable, |_| ())).await, Err(ReadError::Stopped));
 }
@@ -176,7 +177,9 @@ async fn every_stop_reports_a_halt() {
     let site = TestSite::new(1);
     let replica = start(builder(&site, 0)).await;
     assert!(ends(replica.propose(vec![0xff])).await.is_err(), "the command does not decode");
+    assert!(!ends(replica.stopped()).await.is_orderly);
     let first = replica.stop_shared().await.unwrap_err();
+    assert!(!ends(replica.stopped()).await.is_orderly);
     assert_eq!(replica.stop().await.unwrap_err().to_string(), first.to_string());
 }
 

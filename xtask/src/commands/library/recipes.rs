@@ -1,13 +1,15 @@
-//! Follows the guide's recipes for a leadership transfer, an unreachable member and a moved replica.
+//! Follows the guide's recipes for a leadership transfer, an unreachable member, a moved replica, sessions and expiry.
 
-use std::thread;
 use std::time::Instant;
+use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 
-use super::{Crate, RESPONSE_TIMEOUT, Replica};
+use super::released::DENY_WARNINGS;
+use super::{Crate, RESPONSE_TIMEOUT, Replica, code_blocks};
 use crate::process::POLL_INTERVAL;
 use crate::scratch::free_addresses;
+use crate::{command, workspace};
 
 /// `bank` must have been built with the guide's additional commands.
 pub(super) fn run(bank: &Crate) -> Result<()> {
@@ -32,6 +34,14 @@ pub(super) fn run(bank: &Crate) -> Result<()> {
     let mut moved = start(former, &addresses[3])?;
     moved.expect("pay ann 1", "Ok(Some(1))")?;
     wait_for_silent_members(&mut leader, |silent| silent == "[]").context("a moved member")
+}
+
+/// Runs the guide's `seats` module under a program that asserts its own results. Overwrites the program in `bank`.
+pub(super) fn test_seats(bank: &Crate, guide: &str) -> Result<()> {
+    let checks = fs::read_to_string(workspace::root().join("xtask/library/seats_check.rs"))?;
+    fs::write(bank.dir.join("src/seats.rs"), code_blocks(guide, "rust src/seats.rs").concat())?;
+    fs::write(bank.dir.join("src/main.rs"), format!("{DENY_WARNINGS}{checks}"))?;
+    command::run(&mut bank.cargo(["run"]))
 }
 
 fn wait_for_silent_members(leader: &mut Replica, is_expected: impl Fn(&str) -> bool) -> Result<()> {

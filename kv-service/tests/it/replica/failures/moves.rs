@@ -102,6 +102,29 @@ async fn a_new_replica_at_a_freed_address_is_told_where_its_namesake_has_moved()
 }
 
 #[tokio::test]
+async fn a_name_that_has_become_the_address_of_another_member_is_refused_but_a_node_id_works() {
+    let site = TestSite::new(4);
+    let [first, second, third] = start_cluster(&site).await;
+    let _third = relocate(&site, third, 2, 3).await;
+    let namesake = wait_until_listed(&site, &first, 2, 3).await.id;
+    let second = relocate(&site, second, 1, 2).await;
+    let resident = wait_until_listed(&site, &first, 1, 2).await.id;
+    second.stop().await.unwrap();
+
+    let ambiguous = &site.addresses[2];
+    for refused in [first.remove_member(ambiguous).await, first.replace_member(ambiguous, ambiguous).await] {
+        let refusal = refused.unwrap_err().to_string();
+        assert!(
+            refusal.contains(&namesake.to_string()) && refusal.contains(&resident.to_string()),
+            "{refusal}"
+        );
+    }
+    first.remove_member(&resident.to_string()).await.unwrap();
+    let ids: Vec<_> = first.members().await.unwrap().iter().map(|member| member.id).collect();
+    assert!(ids.len() == 2 && ids.contains(&namesake));
+}
+
+#[tokio::test]
 async fn all_replicas_move_at_once_with_an_updated_list() {
     let site = TestSite::new(6);
     for replica in start_cluster(&site).await {

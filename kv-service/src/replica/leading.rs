@@ -1,0 +1,101 @@
+//! Runs a task only while this replica leads, and binds its commands to that term.
+
+use bytes::Bytes;
+use raft_core::RoleName;
+use raft_core::driver::Applied;
+use raft_core::error::ProposeError;
+use raft_core::node::Observation;
+use raft_core::state_machine::StateMachine;
+use raft_core::types::Term;
+
+use super::Replica;
+use super::application::{self, Application, Simple};
+
+/// One term in which this replica leads. See [`Replica::while_leading`].
+///
+/// Its commands are appended in this term or not at all, so none is ever applied after an entry of a later term.
+#[non_exhaustive]
+pub struct LeaderTerm<'a, M: StateMachine> {
+    pub(super) replica: &'a Replica<M>,
+    term: Term,
+}
+
+impl<M: StateMachine> Clone for LeaderTerm<'_, M> {
+    fn clone(&self) -> Self {
+        *self
+    }
+}
+
+impl<M: StateMachine> Copy for LeaderTerm<'_, M> {}
+
+impl<M: StateMachine> LeaderTerm<'_, M> {
+    /// The term, which is higher than that of every earlier leader. Other systems can use it as a fencing token.
+    #[must_use]
+    pub const fn term(self) -> Term {
+        self.term
+    }
+
+    /// Like [`Replica::propose`], but only in this term.
+    ///
+    /// # Errors
+    /// [`ProposeError::NotLeader`] once this replica has stopped leading in this term, and the errors of
+    /// [`Replica::propose`].
+    pub async fn propose(self, command: impl Into<Bytes>) -> Result<Applied<M::Reply>, ProposeError> {
+        let proposer = &self.replica.proposer;
+        proposer.propose(command.into(), None, Some(self.term), proposer.deadline()).await
+    }
+}
+
+impl<A: Application> LeaderTerm<'_, Simple<A>> {
+    /// Like [`Replica::execute`], but only in this term.
+    ///
+    /// # Errors
+    /// [`ProposeError::NotLeader`] once this replica has stopped leading in this term, and the errors of
+    /// [`Replica::execute`].
+    ///
+    /// # Panics
+    /// If postcard does not support the command's type.
+    pub async fn execute(self, command: &A::Command) -> Result<A::Reply, ProposeError> {
+        self.replica.execute_with(application::codec::<A>(), command, Some(self.term)).await
+    }
+}
+
+impl<M: StateMachine> Replica<M> {
+    /// Starts `task` each time this replica becomes the leader, and drops its future when the replica stops leading. A
+    /// task that returns is not started again until the next such term. Returns once the replica begins to stop, or fails.
+    ///
+    /// The task starts after this replica has applied all commands of earlier terms. A leader that is cut off notices that
+    /// only after an election timeout or two, so its task can briefly overlap with its successor's. Commands sent through
+    /// the [`LeaderTerm`] are safe even then, but other effects need [its term](LeaderTerm::term) as a fencing token.
+    pub async fn while_leading<'a, F: Future<Output = ()>>(
+        &'a self,
+        mut task: impl FnMut(LeaderTerm<'a, M>) -> F,
+    ) {
+        let mut observed = self.node().observe();
+        let terms = async {
+            // A node that has stopped may still be the leader in its last observation.
+            while observed.has_changed().is_ok() {
+                let leads = |now: &Observation| now.role == RoleName::Leader;
+                let Ok(term) = observed.wait_for(leads).await.map(|now| now.term) else { return };
+                let work = async {
+                    while self.node().read_index().await.is_err() {
+                        self.proposer.wait_to_retry().await;
+                    }
+                    task(LeaderTerm { replica: self, term }).await;
+                    std::future::pending().await
+                };
+                let deposed = async { drop(observed.wait_for(|now| !leads(now) || now.term != term).await) };
+                tokio::select! {
+                    biased;
+                    () = deposed => {}
+                    () = work => {}
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.proposer.gate.closed() => {}
+            () = terms => {}
+        }
+    }
+}
