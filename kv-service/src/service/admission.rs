@@ -15,8 +15,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout_at;
 
 use super::Service;
-use super::budget::Share;
-use super::fairness::{Permit, Work};
+use super::isolation::budget::Share;
+use super::isolation::fairness::{Permit, Work};
 use super::reply::Reply;
 use super::request::{Effect, Request, margin_before};
 use crate::limits::{

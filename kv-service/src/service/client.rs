@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use kv_client::command::UserId;
 use tokio::time::Instant;
 
-use super::budget::{Account, Budget, Share, Use};
-use super::fairness::Permits;
-use super::top::{Meter, WatchGuard};
+use super::isolation::budget::{Account, Budget, Share, Use};
+use super::isolation::fairness::Permits;
+use super::reporting::top::{Meter, WatchGuard};
 use crate::limits::{
     INITIAL_RESULT_RESERVATION_BYTES, MAX_EXPECTED_RESULT_BYTES, MAX_RESULT_RESERVATION_BYTES,
     MIN_RESULT_RESERVATION_BYTES,

@@ -9,39 +9,15 @@
 //! to the sink, so writes and short reads need no task of their own. Service methods may run on any thread.
 
 mod admission;
-mod alarms;
-mod availability;
-mod backpressure;
-mod backups;
-mod budget;
-mod call;
 mod cancellation;
 mod client;
-mod divergence;
-mod elections;
-mod fairness;
-mod forward;
-mod guards;
-mod lease_ids;
-mod leases;
-mod lifecycle;
-mod login;
-pub(crate) mod members;
-mod memory;
-mod metrics;
+pub(crate) mod cluster;
+mod isolation;
 mod peers;
-mod preference;
-mod problems;
-mod reads;
-pub(crate) mod removal;
-mod renewals;
 mod reply;
+mod reporting;
 mod request;
-mod status;
-mod top;
-pub(crate) mod upgrade;
-mod watch;
-mod writes;
+mod requests;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -66,36 +42,36 @@ use tokio::sync::Semaphore;
 use tokio::sync::watch::{Receiver, Sender};
 use tokio::time::Instant;
 
-pub(crate) use availability::{Condition, Health};
-pub(crate) use backpressure::Backpressure;
-pub(crate) use backups::WithoutLeader;
-pub(crate) use budget::{Account, Budget, Share, Use, WindowGrant};
 pub(crate) use cancellation::Withdrawal;
 pub(crate) use client::Client;
-use fairness::Permits;
-pub(crate) use fairness::{Permit, Work};
-use forward::OldLeader;
-pub(crate) use forward::WriteCheckError;
-use lease_ids::LeaseIds;
-pub(crate) use leases::AFTER_ALL_KEYS;
-pub(crate) use lifecycle::Lifecycle;
-use login::Logins;
-use login::cluster_credentials;
-use members::MemberRequest;
-pub(crate) use metrics::{GrpcCall, GrpcCalls};
+pub(crate) use cluster::backups::WithoutLeader;
+use cluster::members::MemberRequest;
+pub(crate) use isolation::backpressure::Backpressure;
+pub(crate) use isolation::budget::{Account, Budget, Share, Use, WindowGrant};
+use isolation::fairness::Permits;
+pub(crate) use isolation::fairness::{Permit, Work};
 pub(crate) use peers::query_status;
-use reads::{Read, ReadTarget};
-pub(crate) use renewals::Renewed;
 pub(crate) use reply::{CallId, Reply, ReplySink, ServiceResponse};
+pub(crate) use reporting::availability::{Condition, Health};
+pub(crate) use reporting::lifecycle::Lifecycle;
+pub(crate) use reporting::metrics::{GrpcCall, GrpcCalls};
+#[cfg(test)]
+pub(crate) use reporting::status::Fitness;
+pub(crate) use reporting::status::{StatusMessage, member_status};
+use reporting::top::{LastScan, Load, SlowLog, Stage};
+pub(crate) use reporting::top::{Meter, Trace, WatchGuard};
 use request::Effect;
 pub(crate) use request::{Caller, Request, RequestContext};
-#[cfg(test)]
-pub(crate) use status::Fitness;
-pub(crate) use status::{StatusMessage, member_status};
-use top::{LastScan, Load, SlowLog, Stage};
-pub(crate) use top::{Meter, Trace, WatchGuard};
-use writes::Identity;
-pub(crate) use writes::tag_observers;
+use requests::forward::OldLeader;
+pub(crate) use requests::forward::WriteCheckError;
+use requests::lease_ids::LeaseIds;
+pub(crate) use requests::leases::AFTER_ALL_KEYS;
+use requests::login::Logins;
+use requests::login::cluster_credentials;
+use requests::reads::{Read, ReadTarget};
+pub(crate) use requests::renewals::Renewed;
+use requests::writes::Identity;
+pub(crate) use requests::writes::tag_observers;
 
 use crate::backup::continuous;
 use crate::config::url::Advertised;
@@ -112,7 +88,7 @@ use crate::tasks::lease_expiry::LeaseTimes;
 use crate::tasks::notifier::Notifier;
 use crate::tasks::retention::Quota;
 use crate::tasks::workers::{Workers, spawn};
-use metrics::Requests;
+use reporting::metrics::Requests;
 
 /// Executes the requests of all clients of a node.
 pub(crate) struct Service {
@@ -124,14 +100,14 @@ pub(crate) struct Service {
     grpc_calls: Arc<GrpcCalls>,
     load: Arc<Load>,
     last_scan: LastScan,
-    unreported_alarms: alarms::Unreported,
+    unreported_alarms: cluster::alarms::Unreported,
     old_leader: OldLeader,
     admissions: Arc<Admissions>,
     /// The random number generator for jitter and new member ids.
     rng: Mutex<Rng>,
     lease_ids: LeaseIds,
     logins: Logins,
-    divergence: divergence::Divergence,
+    divergence: cluster::divergence::Divergence,
     /// Whether the cluster has run out of space since the last call to [`take_was_full`](Self::take_was_full).
     was_full: AtomicBool,
     permits: Permits,
@@ -214,13 +190,13 @@ impl Service {
             permits: Permits::for_node(parts.shared.workers.count(), parts.memory.limit()),
             load: Arc::new(Load::new(SlowLog::new(&parts.config, parts.shared.access.clone()))),
             last_scan: LastScan::default(),
-            divergence: divergence::Divergence::load(&parts),
+            divergence: cluster::divergence::Divergence::load(&parts),
             parts,
             started: Instant::now(),
             last_reported: LastReported::default(),
             requests: Arc::default(),
             grpc_calls: Arc::default(),
-            unreported_alarms: alarms::Unreported::default(),
+            unreported_alarms: cluster::alarms::Unreported::default(),
             old_leader: OldLeader::default(),
             admissions: Arc::default(),
             logins: Logins::default(),

@@ -10,14 +10,14 @@ use kv_client::protocol::{Answer, Body, Reason, Refusal};
 use tokio::time::Instant;
 
 use super::admission::Admitted;
-use super::budget::{Share, Use};
 use super::cancellation::Cancellation;
 use super::client::Client;
+use super::isolation::budget::{Share, Use};
+use super::reporting::top::{Stage, Trace, WatchGuard};
 use super::request::{Request, timeout_refusal};
-use super::top::{Stage, Trace, WatchGuard};
 use crate::limits::TASK_COST_BYTES;
 use crate::memory::GrowthPermit;
-use crate::service::metrics::{Kind, Requests};
+use crate::service::reporting::metrics::{Kind, Requests};
 
 /// The response to a request.
 #[derive(Clone, Debug)]

@@ -12,8 +12,8 @@ use kv_client::command::{
 use kv_client::protocol::{Body, Reason, Refusal};
 use tokio::time::Instant;
 
-use super::budget::Share;
-use super::top::RequestKeys;
+use super::isolation::budget::Share;
+use super::reporting::top::RequestKeys;
 use crate::limits::{CHANGE_COST_BYTES, MAX_FORWARD_MARGIN_TIME};
 use crate::node::proposals::Attempt;
 use crate::store::{ExtraCommand, VERSION_3};

@@ -45,7 +45,7 @@ use crate::node::calls::Calls;
 use crate::node::calls::forward::{Forwarded, Forwarder, Repeat};
 use crate::node::data_dir::DataDirectory;
 use crate::server::*;
-use crate::service::upgrade::report_version;
+use crate::service::cluster::upgrade::report_version;
 use crate::service::{Budget, Parts, Shared};
 use crate::store::Store;
 

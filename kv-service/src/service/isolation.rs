@@ -1,0 +1,5 @@
+//! Shares memory and CPU time among clients, so that no client can harm the others.
+
+pub(super) mod backpressure;
+pub(super) mod budget;
+pub(super) mod fairness;

@@ -1,0 +1,10 @@
+//! Reports the node's health, status, metrics and load.
+
+pub(super) mod availability;
+pub(super) mod elections;
+pub(super) mod guards;
+pub(super) mod lifecycle;
+pub(super) mod metrics;
+pub(super) mod problems;
+pub(super) mod status;
+pub(super) mod top;

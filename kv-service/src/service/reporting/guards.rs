@@ -1,0 +1,179 @@
+//! Turns the results of the node's *guards* into messages for the status and the log. Guards are background checks for
+//! faults such as divergence, stalled writes, split brain and expiring certificates.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::time::SystemTime;
+
+use humantime::format_rfc3339_seconds;
+use kv_client::escape::printable;
+use raft_net::tls::Expiry;
+use raft_net::{ForeignCaller, RefusedCopy};
+use tokio::time::{Instant, sleep};
+
+use crate::limits::guards::{
+    CERTIFICATE_REMINDER_INTERVAL, CERTIFICATE_WARNING_TIME, FOREIGN_CALLER_TIMEOUT, GUARD_CHECK_INTERVAL,
+    GUARD_REMINDER_INTERVAL, REFUSED_COPY_TIMEOUT,
+};
+use crate::node::data_dir::SmallFile;
+use crate::node::health::{Problem, ProblemKind};
+use crate::service::Service;
+
+impl Service {
+    /// The problems that the guards have detected, most serious first.
+    pub(in crate::service) fn guard_problems(&self) -> Vec<Problem> {
+        let shortage = self.memory_shortage();
+        // A memory shortage also causes a stall. Suppress the stall message, which would wrongly blame the disks.
+        let stall = if shortage.is_some() { None } else { self.stall_message() };
+        let checks = [
+            (ProblemKind::Diverged, self.local_divergence()),
+            (ProblemKind::MemoryTooSmall, shortage),
+            (ProblemKind::WritesStalled, stall),
+            (ProblemKind::PeerNetwork, self.network_fault()),
+            (ProblemKind::SecondCluster, self.foreign_callers()),
+            (
+                ProblemKind::Backup,
+                self.parts.backup.as_ref().and_then(|backup| backup.report().problem_or_warning()),
+            ),
+            (ProblemKind::RecoveredLearner, self.parts.shared.recovered_learner.warning()),
+            (ProblemKind::OthersDiverged, self.peer_divergence()),
+            (ProblemKind::MemoryFull, self.memory_full_message()),
+        ];
+        let mut problems: Vec<_> =
+            checks.into_iter().filter_map(|(kind, text)| Some(kind.with_message(text?))).collect();
+        problems.extend(self.refused_copies().iter().map(|text| ProblemKind::CopyRefused.with_message(text)));
+        problems.extend(
+            self.credential_warnings().iter().map(|text| ProblemKind::Credentials.with_message(text)),
+        );
+        problems
+    }
+
+    /// Logs each problem when it appears, and again at intervals.
+    pub(crate) async fn log_guards(&self) -> Infallible {
+        let mut reminders = BTreeMap::new();
+        loop {
+            let now = Instant::now();
+            reminders.retain(|_, due| *due > now);
+            for problem in self.guard_problems() {
+                let interval = match problem.kind {
+                    _ if reminders.contains_key(&problem) => continue,
+                    // These are logged by the tasks that detect them.
+                    ProblemKind::Backup | ProblemKind::RecoveredLearner | ProblemKind::MemoryFull => continue,
+                    ProblemKind::Credentials => {
+                        tracing::warn!(problem = problem.kind.code(), "{}", printable(&problem.message));
+                        CERTIFICATE_REMINDER_INTERVAL
+                    }
+                    _ => {
+                        tracing::error!(problem = problem.kind.code(), "{}", printable(&problem.message));
+                        GUARD_REMINDER_INTERVAL
+                    }
+                };
+                reminders.insert(problem, now + interval);
+            }
+            sleep(GUARD_CHECK_INTERVAL).await;
+        }
+    }
+
+    fn credential_warnings(&self) -> Vec<String> {
+        let mut warnings = self.expiring_certificates();
+        // Deduplicate, because the client and peer ports can use the same TLS files.
+        warnings.extend(self.parts.tls.iter().flat_map(|tls| tls.risks()).collect::<BTreeSet<_>>());
+        warnings.extend(self.locked_out_root());
+        warnings
+    }
+
+    fn locked_out_root(&self) -> Option<String> {
+        let text = "no client can log in as root at this node: no user with the root role has a password, and certificate \
+            authentication is off. Start the node with TLS, --client-ca and --client-cert-users (etcd's \
+            --trusted-ca-file and --client-cert-auth), and use a certificate with the common name root";
+        let is_locked_out =
+            !self.parts.config.has_certificate_users && self.access().needs_root_certificate();
+        is_locked_out.then(|| text.to_owned())
+    }
+
+    fn stall_message(&self) -> Option<String> {
+        let condition = self.health().current();
+        let suspect = match condition.network_fault {
+            Some(_) => "the network between the voters",
+            None => "the disks of the voters, the network between them, and that a quorum is running",
+        };
+        condition.stalled_at.map(|_| {
+            format!(
+                "writes do not complete: the node has applied none of its pending entries for {:?}. Check {suspect}",
+                self.stall_timeout()
+            )
+        })
+    }
+
+    fn network_fault(&self) -> Option<String> {
+        let fault = self.health().current().network_fault?;
+        Some(fault.describe(self.observed.borrow().configuration.as_deref()))
+    }
+
+    /// Reports that another cluster expects one of its members at this node's address. Either this node lost its data
+    /// directory and bootstrapped a second cluster, or the other cluster has a stale address. The node cannot tell which,
+    /// so it keeps serving.
+    fn foreign_callers(&self) -> Option<String> {
+        let ForeignCaller { caller, cluster_id, expected, at, .. } =
+            self.parts.forwarder.calls.peers().foreign_caller()?;
+        let local_cluster = self
+            .cluster_id()
+            .filter(|local_cluster| *local_cluster != cluster_id && at.elapsed() < FOREIGN_CALLER_TIMEOUT)?;
+        Some(format!(
+            "this node serves cluster {local_cluster}, but {caller} of cluster {cluster_id} expects its member {expected} \
+             at this address. If this node was that member and has lost its data directory, its clients now use a \
+             second cluster. In that case, stop this node and replace the member: {}. If this node was never that \
+             member, stop the other cluster or correct its member list",
+            self.parts.profile.remedies().replace
+        ))
+    }
+
+    /// Describes the processes that are still running from a copy of a member's data directory.
+    fn refused_copies(&self) -> Vec<String> {
+        let mut copies = self.parts.forwarder.calls.peers().refused_copies();
+        copies.retain(|copy| copy.at.elapsed() < REFUSED_COPY_TIMEOUT);
+        let members = self.observed.borrow().configuration.clone();
+        let describe = |RefusedCopy { member, address, original, .. }| {
+            let known = members.as_ref().and_then(|members| members.member(member));
+            let name = known.map_or_else(|| member.to_string(), |known| known.name.clone());
+            format!(
+                "the node at {address} is refused, because it connected with a copy of the data directory of \
+                 member {name} at {original}: stop the copy. This warning clears a minute later. To move the \
+                 member to the new address, shut down both processes cleanly and replace the copy with the \
+                 member's data directory. If the copy is already up to date, stop the original process instead \
+                 and run {} with the new address. If the cluster has no leader, stop the node that reports this \
+                 warning, remove {}, and start that node again",
+                self.parts.profile.remedies().update_command,
+                self.parts.files.path(SmallFile::Addresses).display()
+            )
+        };
+        copies.into_iter().map(describe).collect()
+    }
+
+    /// The expiry times of all TLS certificates in use.
+    pub(in crate::service) fn certificates(&self) -> Vec<Expiry> {
+        let mut all = Vec::new();
+        for expiry in self.parts.tls.iter().flat_map(|tls| tls.expiries()) {
+            if !all.contains(&expiry) {
+                all.push(expiry);
+            }
+        }
+        all
+    }
+
+    fn expiring_certificates(&self) -> Vec<String> {
+        let now = SystemTime::now();
+        let describe = |Expiry { path, subject, at, .. }| {
+            format!(
+                "the certificate {subject:?} in {} {} at {}. New connections that depend on an expired \
+                 certificate fail, so renew it and replace the file. No restart is needed",
+                path.display(),
+                if at < now { "has expired" } else { "expires" },
+                format_rfc3339_seconds(at)
+            )
+        };
+        let soon =
+            self.certificates().into_iter().filter(|expiry| expiry.at < now + CERTIFICATE_WARNING_TIME);
+        soon.map(describe).collect()
+    }
+}

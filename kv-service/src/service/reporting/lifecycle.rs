@@ -1,0 +1,109 @@
+//! The node's lifecycle: one state that decides whether clients get keys from this node.
+//!
+//! Invariant (never back in time): a node is [`Lifecycle::Joining`] until it has applied every entry that was committed
+//! when it started. Those include all that it served before, so the revision of its etcd API reads never falls.
+//!
+//! A running node that loses its leader stays [`Lifecycle::Serving`], because its local reads and open watches go on.
+
+use std::convert::Infallible;
+
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::limits::FAILED_STEP_BACKOFF;
+use crate::service::{Condition, Service};
+
+/// Whether the node can serve keys, or why not.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Lifecycle {
+    /// The node has not caught up with a leader since it started.
+    Joining,
+    Serving,
+    /// The node is missing from the newest member list that it knows.
+    Removed,
+    /// The node's data differs from the majority's.
+    Diverged,
+    /// The node has stopped applying entries, because the data does not fit in its memory.
+    OutOfMemory,
+}
+
+impl Condition {
+    pub(crate) const fn lifecycle(&self) -> Lifecycle {
+        if self.has_diverged {
+            Lifecycle::Diverged
+        } else if self.lacks_memory {
+            Lifecycle::OutOfMemory
+        } else if self.is_removed {
+            Lifecycle::Removed
+        } else if !self.has_caught_up {
+            Lifecycle::Joining
+        } else if self.is_unlisted {
+            Lifecycle::Removed
+        } else {
+            Lifecycle::Serving
+        }
+    }
+}
+
+impl Service {
+    pub(crate) fn lifecycle(&self) -> Lifecycle {
+        self.health().current().lifecycle()
+    }
+
+    /// Waits while the node is [`Lifecycle::Joining`], but only until the deadline or until `gives_up` holds.
+    pub(crate) async fn wait_while_joining(&self, deadline: Instant, gives_up: impl Fn(&Condition) -> bool) {
+        let is_over = |now: &Condition| now.lifecycle() != Lifecycle::Joining || gives_up(now);
+        _ = timeout_at(deadline, self.health().wait_for(is_over)).await;
+    }
+
+    /// Returns when the node next leaves [`Lifecycle::Serving`].
+    pub(crate) async fn stops_serving(&self) {
+        self.health().wait_for(|now| now.lifecycle() == Lifecycle::Serving).await;
+        self.health().wait_for(|now| now.lifecycle() != Lifecycle::Serving).await;
+    }
+
+    /// Keeps the inputs of the lifecycle up to date, except for those that `removal` and `divergence` detect. Returns
+    /// when the node has stopped.
+    pub(crate) async fn track_lifecycle(&self) {
+        tokio::select! {
+            biased;
+            ((), ()) = async { tokio::join!(self.track_member_list(), self.catch_up_once()) } => {}
+            never = self.track_memory() => match never {},
+        }
+    }
+
+    async fn catch_up_once(&self) {
+        let mut observed = self.observe();
+        while observed.wait_for(|observation| observation.leader.is_some()).await.is_ok() {
+            if self.catch_up().await.is_ok() || observed.has_changed().is_err() {
+                return;
+            }
+            sleep(FAILED_STEP_BACKOFF).await;
+        }
+    }
+
+    async fn track_member_list(&self) {
+        let mut observed = self.observe();
+        loop {
+            let is_listed = self.is_listed();
+            self.health().update(|condition| condition.is_unlisted = !is_listed);
+            if observed.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn track_memory(&self) -> Infallible {
+        loop {
+            let lacks_memory = self.parts.memory.is_too_small();
+            self.health().update(|condition| condition.lacks_memory = lacks_memory);
+            self.parts.memory.wait_until_too_small_is(!lacks_memory).await;
+        }
+    }
+
+    /// Whether the node's newest configuration, which may be uncommitted, lists it.
+    pub(in crate::service) fn is_listed(&self) -> bool {
+        let observation = self.observed.borrow();
+        let members = observation.configuration.as_ref();
+        members.is_some_and(|members| members.member(self.parts.local.node_id).is_some())
+    }
+}
