@@ -1,6 +1,6 @@
 //! Replica startup: opens the data directory, then starts the Raft node and the background tasks.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use raft_core::block::Block;
 use raft_core::fs::StdFs;
@@ -77,13 +77,7 @@ fn launch<M: StateMachine>(
 
     let Observers { replies, tags, old_entries, applied } = observers;
     let comparison = Comparison::new(node.clone(), forwarder.clone(), extra.compare_interval, replay_check);
-    let addresses = Arc::new(AddressRecorder {
-        node: node.clone(),
-        forwarder: forwarder.clone(),
-        connector: Arc::clone(&connector),
-        local: local.clone(),
-        refusals: Mutex::default(),
-    });
+    let addresses = Arc::new(AddressRecorder::new(&node, &forwarder, &connector, &local));
     let handler_parts = HandlerParts {
         supported,
         is_preferred_leader: extra.preferred_leader,

@@ -101,7 +101,7 @@ impl<'a> LeaderTasks<'a> {
                 }
             }
         };
-        tokio::join!(replica.while_leading(|term| task(term)), straggler);
+        tokio::join!(replica.while_leading(task), straggler);
     }
 
     pub(crate) fn check(&self, journal: &[u64]) -> Result<(), Violation> {

@@ -30,15 +30,30 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(16);
 
 pub(in crate::replica) struct AddressRecorder<M: StateMachine> {
-    pub(in crate::replica) node: NodeHandle<M>,
-    pub(in crate::replica) forwarder: Forwarder,
-    pub(in crate::replica) connector: Arc<dyn Connector>,
-    pub(in crate::replica) local: Local,
+    node: NodeHandle<M>,
+    forwarder: Forwarder,
+    connector: Arc<dyn Connector>,
+    local: Local,
     /// The logged reason for keeping each member's address. A member behind a proxy repeats its request forever.
-    pub(in crate::replica) refusals: Mutex<BTreeMap<NodeId, &'static str>>,
+    refusals: Mutex<BTreeMap<NodeId, &'static str>>,
 }
 
 impl<M: StateMachine> AddressRecorder<M> {
+    pub(in crate::replica) fn new(
+        node: &NodeHandle<M>,
+        forwarder: &Forwarder,
+        connector: &Arc<dyn Connector>,
+        local: &Local,
+    ) -> Self {
+        Self {
+            node: node.clone(),
+            forwarder: forwarder.clone(),
+            connector: Arc::clone(connector),
+            local: local.clone(),
+            refusals: Mutex::default(),
+        }
+    }
+
     /// Announces this replica's address whenever the cluster may have recorded another, until the node stops.
     pub(in crate::replica) async fn run(self: Arc<Self>) {
         let Local { node_id: id, peer_address: address, .. } = &self.local;
