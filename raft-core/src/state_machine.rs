@@ -64,6 +64,12 @@ pub trait StateMachine: Send + 'static {
         false
     }
 
+    /// The approximate size of the state in bytes, or 0 if unknown. If the state has shrunk since the newest snapshot, the
+    /// leader takes a new one before it sends a snapshot. The node calls this after each batch, so it must be fast.
+    fn state_bytes(&self) -> u64 {
+        0
+    }
+
     /// Returns a copy of the state to serve reads while a background thread applies an expensive entry. Applying the
     /// entry must not affect the copy. This call blocks the node, so it should take constant time.
     fn copy_for_reads(&self) -> Option<Self>

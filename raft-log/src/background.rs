@@ -242,8 +242,8 @@ impl<F: Fs> Background<F> {
         pending.spare == NextAttempt::Now
     }
 
-    /// The maximum number of files to keep for reuse. The reserve is the size of a snapshot, which is also how much a
-    /// large store's log grows between two snapshots.
+    /// The maximum number of files to keep for reuse. Right after a snapshot, the reserve is about that snapshot's size,
+    /// which is also how much a large store's log grows until the next.
     fn max_recycled(&self) -> u64 {
         BASE_RECYCLED.max(self.0.reserve.bytes() / self.0.normal_length)
     }

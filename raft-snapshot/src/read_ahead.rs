@@ -9,7 +9,8 @@ use raft_core::fs::File;
 use crate::extent::Extent;
 use crate::reader::BodyReader;
 
-const MAX_QUEUED_EXTENTS: usize = 2;
+/// Each thread holds one more extent. Together they count towards a small node's memory limit.
+const MAX_QUEUED_EXTENTS: usize = 1;
 
 /// A prefetching reader. Its thread starts on the first read and exits soon after the reader is dropped.
 pub(crate) struct ReadAhead<F> {

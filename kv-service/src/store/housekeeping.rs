@@ -4,8 +4,11 @@
 use std::io::Read;
 use std::sync::Arc;
 
-use super::keys::Relocation;
-use super::{Activity, State, Store, cost, read_state};
+use raft_core::state_machine::ApplyError;
+
+use super::footprint::ThrottledReader;
+use super::keys::{Keep, Relocation};
+use super::{Activity, Loaded, State, Store, cost};
 
 /// A snapshot that was decoded at startup, before the store was created.
 #[derive(Clone, Debug)]
@@ -16,6 +19,12 @@ impl Preloaded {
     pub(crate) fn read(reader: &mut dyn Read, activity: &Arc<Activity>) -> Option<Self> {
         read_state(reader, activity).ok().map(Box::new).map(Self)
     }
+}
+
+/// Reads a snapshot of any format, and pauses while the node is out of memory.
+pub(super) fn read_state(reader: &mut dyn Read, activity: &Activity) -> Result<State, ApplyError> {
+    let mut reader = ThrottledReader::new(reader, &activity.memory);
+    Ok(Loaded::read(&mut reader, Keep::Everything)?.store.state)
 }
 
 impl Store {

@@ -519,12 +519,6 @@ fn key_of_put<'a>(content: &Content<'a>) -> Option<&'a [u8]> {
     if let Operation::Put(put) = transaction.then.first()? { Some(put.key) } else { None }
 }
 
-/// Reads a snapshot of any format.
-fn read_state(reader: &mut dyn io::Read, activity: &Activity) -> Result<State, ApplyError> {
-    let mut reader = footprint::ThrottledReader::new(reader, &activity.memory);
-    Ok(Loaded::read(&mut reader, Keep::Everything)?.store.state)
-}
-
 impl StateMachine for Store {
     type Reply = Applied;
 
@@ -563,6 +557,10 @@ impl StateMachine for Store {
         self.lacks_memory_for(entry)
     }
 
+    fn state_bytes(&self) -> u64 {
+        self.state.keys.footprint().live + self.state.keys.history_bytes()
+    }
+
     fn copy_for_reads(&self) -> Option<Self> {
         Some(self.clone())
     }
@@ -587,7 +585,8 @@ impl StateMachine for Store {
             .with_journal(self.journal.clone())
             .with_activity(Arc::clone(&activity));
         self.backlog.notify_replaced();
-        let restored = preloaded.map_or_else(|| read_state(reader, &activity), |state| Ok(*state.0));
+        let restored =
+            preloaded.map_or_else(|| housekeeping::read_state(reader, &activity), |state| Ok(*state.0));
         if let Ok(state) = &restored {
             activity.memory.publish(&state.keys);
         }

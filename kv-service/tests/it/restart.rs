@@ -68,7 +68,9 @@ async fn a_slow_start_reads_the_snapshot_once_answers_probes_and_lets_clients_wa
     let mut cluster = stopped_with_snapshots().await;
     let node = &mut cluster.nodes[0];
     let snapshot = snapshots(node).pop().unwrap();
-    let pages = fs::metadata(&snapshot).unwrap().len().div_ceil(64 << 10);
+    let length = fs::metadata(&snapshot).unwrap().len();
+    // The preamble and the trailer each have a read of their own.
+    let reads = length.div_ceil(1 << 20) + 2;
     let trace = node.dir.with_extension("trace");
     let mut slow = Command::new(strace);
     slow.args([
@@ -77,7 +79,7 @@ async fn a_slow_start_reads_the_snapshot_once_answers_probes_and_lets_clients_wa
         "-e",
         "trace=pread64",
         "-e",
-        &format!("inject=pread64:delay_exit={}ms", 5000 / pages),
+        &format!("inject=pread64:delay_exit={}ms", 5000 / reads),
     ]);
     slow.arg("-P").arg(&snapshot).arg("-o").arg(&trace);
     let mut command = node::wrap(slow, &node.command());
@@ -91,6 +93,7 @@ async fn a_slow_start_reads_the_snapshot_once_answers_probes_and_lets_clients_wa
     assert!(response(send(node, &get("/readyz")).unwrap()).contains("has not started yet"));
     assert!(response(range).contains("\"revision\""));
     assert!(node.terminate().await.success());
-    let reads = fs::read_to_string(trace).unwrap().matches("pread64(").count() as u64;
-    assert!((pages..pages + 8).contains(&reads), "{reads} reads for {pages} pages");
+    let results = |line: &str| line.rsplit_once(" = ")?.1.split(' ').next()?.parse::<u64>().ok();
+    let read: u64 = fs::read_to_string(trace).unwrap().lines().filter_map(results).sum();
+    assert!((length..length + 4096).contains(&read), "{read} bytes read of {length}");
 }

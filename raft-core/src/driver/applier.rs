@@ -364,7 +364,7 @@ impl<M: StateMachine> Applier<M> {
                 self.update_schedule(&blocks);
                 return Ok(Some((blocks, replies)));
             }
-            Done::Restored => self.schedule.reset_growth(),
+            Done::Restored => self.schedule.on_restored(),
             Done::Frozen(view) => self.frozen = view.into_inner().ok().map(|view| (at, view)),
             Done::ReadsServed => {}
         }

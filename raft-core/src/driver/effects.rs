@@ -87,6 +87,9 @@ where
 
     /// Tells `Raft` when the newest snapshot has become outdated, or is no longer outdated.
     pub(super) fn report_snapshot_age(&mut self, now: Time) {
+        if let Some(bytes) = self.applier.state().map(M::state_bytes) {
+            self.applier.schedule.on_state_measured(bytes);
+        }
         // If the snapshot is reported as outdated, peers wait for a new one. A hung snapshot store would keep them
         // waiting, so report the snapshot as current while a snapshot write is overdue.
         let is_outdated = self.applier.schedule.is_outdated() && !self.snapshot_stagger.is_overdue(now);

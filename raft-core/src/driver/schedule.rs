@@ -10,8 +10,11 @@ use crate::types::LogIndex;
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 const MAX_RETRY_DOUBLINGS: u64 = 6;
 
-/// No snapshot is outdated before the entries after it exceed [`SnapshotPolicy::every_bytes`] divided by this.
+/// A new snapshot is never worth waiting for if it saves less than [`SnapshotPolicy::every_bytes`] divided by this.
 const OUTDATED_DIVISOR: u64 = 16;
+
+/// A snapshot is outdated once the state has lost its peak size divided by this.
+const SHRINK_DIVISOR: u64 = 8;
 
 /// Tracks log growth since the last snapshot, and any pending snapshot write.
 pub(super) struct Schedule {
@@ -27,6 +30,12 @@ pub(super) struct Schedule {
     /// The total bytes that the log store has written. `written_before` is the total at the last snapshot.
     written_bytes: u64,
     written_before: u64,
+    /// The size of the state. See [`StateMachine::state_bytes`](crate::state_machine::StateMachine::state_bytes).
+    state_bytes: u64,
+    /// The largest `state_bytes` since the newest published snapshot was taken.
+    peak_since_published: u64,
+    /// The largest `state_bytes` since the last snapshot was taken.
+    peak_since_frozen: u64,
     /// The last index of the log at startup, lowered if the log is later truncated.
     last_recovered: LogIndex,
     /// The last entry of the newest snapshot that the store still has to write.
@@ -47,6 +56,9 @@ impl Schedule {
             saving_bytes: 0,
             written_bytes: 0,
             written_before: 0,
+            state_bytes: 0,
+            peak_since_published: 0,
+            peak_since_frozen: 0,
             last_recovered,
             creating: None,
             failures: 0,
@@ -64,6 +76,17 @@ impl Schedule {
         self.applied_bytes += bytes;
     }
 
+    pub(super) fn on_state_measured(&mut self, bytes: u64) {
+        self.state_bytes = bytes;
+        self.peak_since_published = self.peak_since_published.max(bytes);
+        self.peak_since_frozen = self.peak_since_frozen.max(bytes);
+    }
+
+    pub(super) const fn on_restored(&mut self) {
+        self.peak_since_published = 0;
+        self.reset_growth();
+    }
+
     /// Records that the node has frozen its state at entry `last` for a snapshot. The store has yet to write that
     /// snapshot.
     pub(super) const fn on_frozen(&mut self, last: LogIndex) {
@@ -73,7 +96,8 @@ impl Schedule {
     }
 
     /// Resets the log growth counters once a snapshot covers all applied entries.
-    pub(super) const fn reset_growth(&mut self) {
+    const fn reset_growth(&mut self) {
+        self.peak_since_frozen = 0;
         (self.applied_bytes, self.written_before) = (0, self.written_bytes);
     }
 
@@ -84,6 +108,7 @@ impl Schedule {
 
     pub(super) const fn on_published(&mut self, bytes: u64) {
         self.unsaved_bytes -= self.saving_bytes;
+        self.peak_since_published = self.peak_since_frozen;
         (self.snapshot_bytes, self.saving_bytes, self.failures) = (bytes, 0, 0);
     }
 
@@ -110,11 +135,15 @@ impl Schedule {
     /// Whether a peer should wait for a new snapshot instead of receiving the newest one. False after a failed
     /// snapshot, because the next attempt can fail too.
     pub(super) fn is_outdated(&self) -> bool {
+        let negligible = self.policy.every_bytes as u64 / OUTDATED_DIVISOR;
         // Writing a snapshot takes about as long as sending as many bytes of entries. The added half keeps a large store
         // from requesting a second snapshot while it writes the regular one.
         let break_even = self.snapshot_bytes + self.snapshot_bytes / 2;
-        let threshold = break_even.max(self.policy.every_bytes as u64 / OUTDATED_DIVISOR);
-        self.failures == 0 && self.unsaved_bytes + self.applied_bytes > threshold
+        let has_long_log = self.unsaved_bytes + self.applied_bytes > break_even.max(negligible);
+        // The peer would pass through the peak, which may not fit in its memory or on its disk.
+        let shrinkage = self.peak_since_published.saturating_sub(self.state_bytes);
+        let has_shrunk = shrinkage > negligible.max(self.peak_since_published / SHRINK_DIVISOR);
+        self.failures == 0 && (has_long_log || has_shrunk)
     }
 
     /// Whether a snapshot is due at the applied index `applied`.

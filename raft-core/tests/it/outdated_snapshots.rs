@@ -9,7 +9,7 @@ use raft_core::Input;
 use raft_core::block::ROW_BYTES;
 use raft_core::driver::SnapshotPolicy;
 
-use crate::support::ledger::transient;
+use crate::support::ledger::{CLEAR, transient};
 use crate::support::{DriverNode, HEARTBEAT, Network, Settings, id, matched};
 
 /// With these settings, a small snapshot is outdated after 1,000 bytes of entries.
@@ -62,6 +62,25 @@ fn a_large_snapshot_is_sent_without_waiting_even_while_the_next_one_is_written()
     cluster.heal();
     cluster.heartbeats(1, 4);
     assert_eq!((cluster.node(1).applied(), cluster.node(3).applied()), (5, 5), "no snapshot was requested");
+}
+
+#[test]
+fn a_member_gets_a_new_snapshot_if_the_state_has_shrunk_since_the_newest_one_or_since_a_later_peak() {
+    for (later, remaining, is_replaced) in [(0, 80_000, true), (0, 90_000, false), (9_000, 90_000, true)] {
+        let mut cluster = cluster_after_commands(["x".repeat(100_000), "x".repeat(later)]);
+        for command in [CLEAR.to_owned(), "x".repeat(remaining)] {
+            cluster.node(1).proposes(&command);
+        }
+        cluster.heartbeats(1, 2);
+        cluster.heal();
+        cluster.heartbeats(1, 4);
+        assert_eq!(
+            snapshot_indexes(&mut cluster)[2] > 3,
+            is_replaced,
+            "{remaining} of 100,000 + {later} bytes remain"
+        );
+        assert_eq!(cluster.node(3).commands(), cluster.node(1).commands());
+    }
 }
 
 /// The leader's log stalls, so the leader applies the request in one batch with the entries around it.

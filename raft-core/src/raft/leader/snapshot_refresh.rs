@@ -1,5 +1,5 @@
 //! Replaces an outdated snapshot before the leader sends it to a peer. A snapshot is *outdated* if many entries follow
-//! it. The peer would need all of these entries as well, and together they can be many times larger than the snapshot.
+//! it, or the state has shrunk since. The peer would then receive and hold far more than the current state.
 //!
 //! The leader appends a [`SnapshotRequest`](EntryKind::SnapshotRequest), and all members take a snapshot at
 //! that entry. Their files are therefore identical, and a later leader can continue the transfer.

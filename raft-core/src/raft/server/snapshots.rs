@@ -51,7 +51,7 @@ impl Server {
             return configured;
         }
         // A peer that lacks more than the snapshot's size is better served by the snapshot. This range never includes
-        // the log's first entry, so a new member starts from the snapshot too.
+        // the log's first entry, so it does not keep a new member from starting with the snapshot.
         let cheaper_than_snapshot = self.sizes.earliest_surely_within(covered, self.snapshot_bytes);
         configured.min(self.previous_snapshot.max(cheaper_than_snapshot))
     }

@@ -66,6 +66,10 @@ impl StateMachine for Ledger {
         }
     }
 
+    fn state_bytes(&self) -> u64 {
+        self.commands.iter().map(|command| command.len() as u64).sum()
+    }
+
     fn freeze(&self) -> Box<dyn SnapshotView> {
         Box::new(Frozen(self.commands.join("\n")))
     }
