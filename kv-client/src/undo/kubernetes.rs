@@ -35,17 +35,20 @@ pub fn is_terminating(key: &[u8], value: &[u8]) -> bool {
         && Metadata::of(value).is_some_and(|metadata| metadata.is_terminating() && !metadata.uid.is_empty())
 }
 
-/// Whether this is a readable Pod, ReplicaSet, Job or EndpointSlice with an owner, whose controller replaces it routinely.
+/// Whether this is a readable object that controllers replace routinely: a Pod, ReplicaSet, Job or EndpointSlice with an
+/// owner, or anything that only Pods own, such as a CiliumEndpoint.
 pub(super) fn is_churned(key: &[u8], value: &[u8]) -> bool {
+    let owners = Metadata::of(value).map(|metadata| metadata.owner_references).unwrap_or_default();
+    if owners.is_empty() {
+        return false;
+    }
     let mut segments = key.rsplit(|byte| *byte == b'/').skip(2);
     let is_churned_resource =
         matches!(segments.next(), Some(b"pods" | b"replicasets" | b"jobs" | b"endpointslices"));
     // A custom resource can have the same name. It is never stored as protobuf, and its key has an API group.
     let is_custom =
         !value.starts_with(PROTOBUF_MAGIC) && segments.next().is_some_and(|group| group.contains(&b'.'));
-    is_churned_resource
-        && !is_custom
-        && Metadata::of(value).is_some_and(|metadata| !metadata.owner_references.is_empty())
+    (is_churned_resource && !is_custom) || owners.iter().all(|owner| owner.kind == "Pod")
 }
 
 /// Like [`Step::between`], but marks the unused value of a step that deletes a Kubernetes object, so that

@@ -125,6 +125,7 @@ mod tests {
     use super::*;
 
     const OWNED: &[u8] = br#"{"metadata":{"uid":"u","ownerReferences":[{"name":"n","uid":"o"}]}}"#;
+    const OWNED_BY_POD: &[u8] = br#"{"metadata":{"uid":"u","ownerReferences":[{"kind":"Pod"}]}}"#;
     const BARE: &[u8] = br#"{"metadata":{"uid":"u"}}"#;
     /// An object in protobuf whose metadata has only an empty owner reference.
     const OWNED_PROTOBUF: &[u8] = b"k8s\0\x12\x04\x0a\x02\x6a\x00";
@@ -136,6 +137,7 @@ mod tests {
             ("/registry/replicasets/shop/web", OWNED, true),
             ("/registry/jobs/shop/web", OWNED, true),
             ("/kubernetes.io/endpointslices/shop/web", OWNED_PROTOBUF, true),
+            ("/registry/cilium.io/ciliumendpoints/shop/web", OWNED_BY_POD, true),
             ("/registry/pods/shop/web", BARE, false),
             ("/registry/secrets/pods/web", OWNED, false),
             ("/registry/batch.example/jobs/shop/web", OWNED, false),

@@ -29,6 +29,8 @@ pub struct Metadata {
 #[serde(default)]
 #[non_exhaustive]
 pub struct Owner {
+    #[prost(string, tag = "1")]
+    pub(super) kind: String,
     /// The owner's name.
     #[prost(string, tag = "3")]
     pub name: String,
