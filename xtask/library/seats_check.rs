@@ -52,7 +52,7 @@ async fn main() -> Result<()> {
         replica.stop_shared().await?;
     }
     for task in tasks {
-        task.await?;
+        assert!(task.await?.is_orderly);
     }
     Ok(())
 }

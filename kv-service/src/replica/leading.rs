@@ -8,8 +8,8 @@ use raft_core::node::Observation;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::Term;
 
-use super::Replica;
 use super::application::{self, Application, Simple};
+use super::{Replica, Stopped};
 
 /// One term in which this replica leads. See [`Replica::while_leading`].
 ///
@@ -30,6 +30,7 @@ impl<M: StateMachine> Copy for LeaderTerm<'_, M> {}
 
 impl<M: StateMachine> LeaderTerm<'_, M> {
     /// The term, which is higher than that of every earlier leader. Other systems can use it as a fencing token.
+    /// A restore or a recovery creates a new cluster, whose terms may be lower, so reset those fences then.
     #[must_use]
     pub const fn term(self) -> Term {
         self.term
@@ -61,16 +62,20 @@ impl<A: Application> LeaderTerm<'_, Simple<A>> {
 }
 
 impl<M: StateMachine> Replica<M> {
-    /// Starts `task` each time this replica becomes the leader, and drops its future when the replica stops leading. A
-    /// task that returns is not started again until the next such term. Returns once the replica begins to stop, or fails.
+    /// Starts `task` each time this replica becomes the leader, and drops its future when the replica stops leading or
+    /// begins to stop. A task that returns is not started again until the next such term. Returns as
+    /// [`stopped`](Self::stopped) does.
     ///
     /// The task starts after this replica has applied all commands of earlier terms. A leader that is cut off notices that
     /// only after an election timeout or two, so its task can briefly overlap with its successor's. Commands sent through
     /// the [`LeaderTerm`] are safe even then, but other effects need [its term](LeaderTerm::term) as a fencing token.
+    ///
+    /// # Panics
+    /// If `task` panics. The replica keeps running, and may keep leading.
     pub async fn while_leading<'a, F: Future<Output = ()>>(
         &'a self,
         mut task: impl FnMut(LeaderTerm<'a, M>) -> F,
-    ) {
+    ) -> Stopped {
         let mut observed = self.node().observe();
         let terms = async {
             // A node that has stopped may still be the leader in its last observation.
@@ -97,5 +102,6 @@ impl<M: StateMachine> Replica<M> {
             () = self.proposer.gate.closed() => {}
             () = terms => {}
         }
+        self.stopped().await
     }
 }

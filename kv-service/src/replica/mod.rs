@@ -132,6 +132,7 @@ use changes::MembershipChanger;
 use commands::Codec;
 use comparison::Comparison;
 use ending::ExitWatcher;
+use gate::Gate;
 use health::Health;
 use proposals::Proposer;
 use schemas::Schemas;
@@ -145,6 +146,8 @@ use versions::Versions;
 /// [`stop`](Self::stop) or [`stop_shared`](Self::stop_shared) before you start another replica in the same directory.
 pub struct Replica<M: StateMachine> {
     proposer: Proposer<M>,
+    /// Admits the untagged commands that other replicas forward to this one.
+    forwarded: Gate,
     exit: ExitWatcher,
     versions: Arc<Versions<M>>,
     comparison: Arc<Comparison<M>>,
@@ -275,8 +278,8 @@ impl<M: StateMachine> Replica<M> {
     /// reads on this replica wait for it, but heartbeats do not.
     ///
     /// # Errors
-    /// The errors of [`read`](Self::read), and [`ReadError::Busy`] if `query` has not begun within the timeout. It then
-    /// never runs.
+    /// The errors of [`read`](Self::read). If `query` has not begun within the timeout, it never runs, and the error is
+    /// [`ReadError::Busy`] or [`ReadError::Unconfirmed`].
     pub async fn read_state_in_background<R: Send + 'static>(
         &self,
         consistency: Consistency,

@@ -13,6 +13,7 @@ use serde::Serialize;
 
 use super::changes::MembershipChanger;
 use super::comparison::Comparison;
+use super::gate::Gate;
 use super::health::{Health, state_problem};
 use super::members::address::AddressRecorder;
 use super::protocol::{Change, Request, SupportedVersions, UPGRADE_MARK};
@@ -23,7 +24,7 @@ use crate::node::calls::forward::Forwarder;
 use crate::node::calls::{Handler, Message, Origin, Responder, Verdict};
 use crate::node::data_dir::SideFiles;
 use crate::node::preference::{LeadRequest, Obstacle, Preference};
-use crate::node::proposals::Admissions;
+use crate::node::proposals::{Admissions, Attempt};
 
 pub(super) struct RequestHandler<M: StateMachine> {
     node: NodeHandle<M>,
@@ -36,6 +37,8 @@ pub(super) struct RequestHandler<M: StateMachine> {
     pub(super) comparison: Arc<Comparison<M>>,
     pub(super) schemas: Arc<Schemas>,
     pub(super) health: Arc<Health>,
+    /// Admits forwarded commands without a tag, whose senders can learn the outcome only from this replica's response.
+    pub(super) untagged: Gate,
 }
 
 pub(super) struct HandlerParts<M: StateMachine> {
@@ -75,6 +78,7 @@ impl<M: StateMachine> RequestHandler<M> {
             comparison,
             schemas,
             health: Arc::default(),
+            untagged: Gate::default(),
         }
     }
 
@@ -99,6 +103,21 @@ impl<M: StateMachine> RequestHandler<M> {
         let response = self.preference().respond(request, self.states_differ()).await;
         let tail = postcard::to_stdvec(&response).expect("serializing to memory cannot fail").into();
         responder.send(Verdict::Done { committed: None }, Message { head: Bytes::new(), tail });
+    }
+
+    fn propose(&self, attempt: Option<Attempt>, command: Bytes, responder: Responder) -> Submitted {
+        if let Some(attempt) = attempt {
+            let done = move |outcome| responder.send(verdict(&outcome), Message::default());
+            return self.admissions.submit(&self.node, attempt, command.into(), done);
+        }
+        let Some(pass) = self.untagged.enter() else {
+            responder.send(Verdict::Retry, Message::default());
+            return Submitted::done();
+        };
+        self.node.submit(command.into(), move |outcome| {
+            responder.send(verdict(&outcome), Message::default());
+            drop(pass);
+        })
     }
 
     async fn change(self: Arc<Self>, change: Change, role: MemberRole, responder: Responder) {
@@ -145,13 +164,7 @@ impl<M: StateMachine> Handler for RequestHandler<M> {
                 respond(responder, None::<()>);
             })),
             Some(Request::Stuck) => respond(responder, self.health.cluster_problem()),
-            Some(Request::Propose(attempt)) => {
-                let done = move |outcome| responder.send(verdict(&outcome), Message::default());
-                return match attempt {
-                    Some(attempt) => self.admissions.submit(&self.node, attempt, request.tail.into(), done),
-                    None => self.node.submit(request.tail.into(), done),
-                };
-            }
+            Some(Request::Propose(attempt)) => return self.propose(attempt, request.tail, responder),
             Some(Request::ChangeMembers(change)) => {
                 drop(tokio::spawn(this.change(change, MemberRole::Voter, responder)));
             }

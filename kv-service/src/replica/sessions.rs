@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 const DEFAULT_CAPACITY: u64 = 10_000;
 
-/// Identifies a session. See [`Sessions::open`].
+/// Identifies a session. See [`Sessions::open`]. It exceeds 64 bits, so send it as text in JSON.
 pub type SessionId = u128;
 
 /// Remembers each client's latest request and its reply of type `R`, so that the client can retry on any replica.

@@ -103,6 +103,7 @@ fn launch<M: StateMachine>(
             timeout: extra.timeout,
             gate: Gate::default(),
         },
+        forwarded: requests.untagged.clone(),
         versions: Arc::clone(&requests.versions),
         comparison: Arc::clone(&requests.comparison),
         schemas: Arc::clone(&requests.schemas),

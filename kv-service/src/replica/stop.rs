@@ -114,11 +114,15 @@ impl<M: StateMachine> Replica<M> {
         let schemas = Arc::clone(&self.schemas);
         let exit = self.exit.clone();
         let gate = self.proposer.gate.clone();
+        let forwarded = self.forwarded.clone();
         let longest_drain = Instant::now() + election_timeout * DRAIN_ELECTION_TIMEOUTS;
         let drain_deadline = deadline::of_caller().map_or(longest_drain, |own| own.min(longest_drain));
         async move {
             _ = timeout_at(drain_deadline, gate.drained()).await;
             comparison.before_stop().await;
+            // After a transfer, the senders wait only briefly for this replica's responses. They retry refused commands.
+            forwarded.close();
+            _ = timeout_at(drain_deadline, forwarded.drained()).await;
             wiring::transfer_leadership(&node, election_timeout).await;
             held.rpc_server.close().await;
             node.shutdown().await;

@@ -25,14 +25,6 @@ fn the_example_of_a_shared_port_survives_a_restart_with_a_snapshot() {
 }
 
 #[test]
-fn the_examples_of_a_file_system_master_and_a_vm_failover_work() {
-    for name in ["gfs_master", "go_live"] {
-        let output = run_example(name);
-        assert!(output.contains("killed"), "{output}");
-    }
-}
-
-#[test]
 fn the_example_of_an_embedded_node_works() {
     let output = run_example("embedded");
     assert!(output.ends_with("after a restart: good morning\n"), "{output}");

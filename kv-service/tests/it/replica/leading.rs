@@ -41,7 +41,7 @@ async fn a_spawned_task_follows_the_leadership_and_ends_with_its_replica() {
                     sender.send(Report::Started(at, leader.term(), before)).unwrap();
                     std::future::pending().await
                 })
-                .await;
+                .await
         })
     };
     let mut tasks: Vec<_> = (0..3).map(spawn).collect();
@@ -57,7 +57,7 @@ async fn a_spawned_task_follows_the_leadership_and_ends_with_its_replica() {
     assert!(ended == first_term && second_term > first_term && second != first);
 
     replicas[second].stop_shared().await.unwrap();
-    timeout(WAIT_TIMEOUT, tasks.remove(second)).await.unwrap().unwrap();
+    assert!(timeout(WAIT_TIMEOUT, tasks.remove(second)).await.unwrap().unwrap().is_orderly);
     assert_eq!(next().await, Report::Cancelled(second_term));
     assert!(matches!(next().await, Report::Started(_, _, 2)));
 }
@@ -85,7 +85,7 @@ async fn a_command_of_a_past_term_is_refused_even_if_the_replica_leads_again() {
     };
     let task = first.while_leading(|leader| std::future::ready(_ = sender.send(leader)));
     tokio::select! {
-        () = task => panic!("the replica has stopped"),
+        stopped = task => panic!("{stopped}"),
         ended = timeout(WAIT_TIMEOUT, checks) => ended.unwrap(),
     }
     assert_eq!(sum(first).await, 2);

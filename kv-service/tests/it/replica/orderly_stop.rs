@@ -52,6 +52,32 @@ async fn a_stop_of_a_follower_or_the_leader_leaves_no_outcome_unknown() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_leader_answers_the_untagged_commands_of_other_replicas_before_it_hands_over() {
+    let site = TestSite::new(3);
+    let replicas = site.start_three().await;
+    join_all(replicas.iter().map(sum)).await;
+    let at = leader(&replicas).await;
+    let (begun, has_begun) = tokio::sync::oneshot::channel();
+    // Outlasts the two election timeouts for which a follower waits after a transfer. The stop does not count this read.
+    let slow = replicas[at].node().read_in_background(Default::default(), move |_, _| {
+        begun.send(()).unwrap();
+        std::thread::sleep(Duration::from_secs(3));
+    });
+    let stop_under_load = async {
+        has_begun.await.unwrap();
+        let logged = async || Some(replicas[at].node().status().await?.raft.last);
+        let before = logged().await;
+        let stop = async {
+            eventually("the entry", async || (logged().await > before).then_some(())).await;
+            replicas[at].stop_shared().await.unwrap();
+        };
+        tokio::join!(replicas[(at + 1) % 3].propose(postcard::to_stdvec(&1_i64).unwrap()), stop).0
+    };
+    let (_, applied) = tokio::join!(slow, stop_under_load);
+    assert_eq!(applied.unwrap().reply, Some(1));
+}
+
 #[tokio::test]
 async fn a_stop_refuses_new_calls_at_once_and_waits_only_so_long_for_a_lost_quorum() {
     let site = TestSite::new(3);
