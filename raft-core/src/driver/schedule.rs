@@ -13,8 +13,9 @@ const MAX_RETRY_DOUBLINGS: u64 = 6;
 /// A new snapshot is never worth waiting for if it saves less than [`SnapshotPolicy::every_bytes`] divided by this.
 const OUTDATED_DIVISOR: u64 = 16;
 
-/// A snapshot is outdated once the state has lost its peak size divided by this.
-const SHRINK_DIVISOR: u64 = 8;
+/// A snapshot is outdated once the state has lost its peak size divided by this. The routine compaction of a large
+/// Kubernetes store frees less, about a sixth.
+const SHRINK_DIVISOR: u64 = 5;
 
 /// Tracks log growth since the last snapshot, and any pending snapshot write.
 pub(super) struct Schedule {

@@ -66,7 +66,7 @@ fn a_large_snapshot_is_sent_without_waiting_even_while_the_next_one_is_written()
 
 #[test]
 fn a_member_gets_a_new_snapshot_if_the_state_has_shrunk_since_the_newest_one_or_since_a_later_peak() {
-    for (later, remaining, is_replaced) in [(0, 80_000, true), (0, 90_000, false), (9_000, 90_000, true)] {
+    for (later, remaining, is_replaced) in [(0, 75_000, true), (0, 85_000, false), (9_000, 85_000, true)] {
         let mut cluster = cluster_after_commands(["x".repeat(100_000), "x".repeat(later)]);
         for command in [CLEAR.to_owned(), "x".repeat(remaining)] {
             cluster.node(1).proposes(&command);
