@@ -39,8 +39,6 @@ PUTS_PER_SAMPLE = 2_000
 # A period stands for the five minutes between Kubernetes' compactions.
 PERIODS = 2
 REWRITTEN_PER_PERIOD = 0.2
-# kvd takes a snapshot when its log has grown by the size of the previous one. This share is about half of that.
-HALFWAY = 0.45
 OUTAGE_SECONDS = 60
 STEP_TIMEOUT = 1_800
 POLL_SECONDS = 0.1
@@ -73,6 +71,8 @@ class Run:
         self.report = report
         self.client = self.connect()
         self.batches = self.write_batches()
+        # How far the log has grown after each snapshot. A wiped member can cause a new one.
+        self.log_shares: dict[pathlib.Path, float] = {}
 
     def connect(self) -> Client:
         client = Client(self.cluster.clients[NODE], self.tls.credentials())
@@ -102,14 +102,21 @@ class Run:
         self.report("peak anonymous memory", anonymous, "bytes")
         self.report("peak disk usage", max(disk, disk_usage(self.cluster.data / NODE)), "bytes")
 
-    def write_until_snapshot(self) -> int:
-        """Returns the size of the new snapshot."""
+    def write_until_snapshot(self) -> None:
         previous = self.cluster.newest_snapshot(NODE)
-        while (snapshot := self.cluster.newest_snapshot(NODE)) is None or snapshot == previous:
+        while self.cluster.newest_snapshot(NODE) == previous:
             next(self.batches)
-        return snapshot.stat().st_size
 
-    def write(self, size: float) -> None:
+    def write_towards_snapshot(self, share: float) -> None:
+        """kvd takes a snapshot when its log has grown by the size of the previous one. Writes up to this share of that.
+
+        etcd's snapshot files hold no keys, so it gets no writes.
+        """
+        snapshot = self.cluster.newest_snapshot(NODE)
+        assert snapshot is not None
+        share_before = self.log_shares.get(snapshot, 0)
+        self.log_shares[snapshot] = share
+        size = (share - share_before) * snapshot.stat().st_size
         for _ in range(int(size / MEAN_OBJECT_BYTES / PUTS_PER_SAMPLE)):
             next(self.batches)
         self.cluster.settle()
@@ -219,16 +226,15 @@ def measure(root: pathlib.Path, store: Store, tls: Certificates, gigabytes: floa
         with cluster:
             run = Run(cluster, tls, Workload(gigabytes), report)
             run.fill()
-            # etcd's snapshot files hold no keys, so it skips the further writes.
-            snapshot_bytes = run.write_until_snapshot()
+            run.write_until_snapshot()
             # kubeadm's value.
             cluster.flags = [quota, "--snapshot-count=10000"]
             run.restart("right after a snapshot")
-            run.write(HALFWAY * snapshot_bytes)
+            run.write_towards_snapshot(0.45)
             run.list_pods()
             run.add_wiped_member()
             run.outage()
-            run.write(HALFWAY * snapshot_bytes)
+            run.write_towards_snapshot(0.9)
             run.restart("just before a snapshot")
     except grpc.RpcError as error:
         raise Failure(f"a request to {store.name} failed: {error}") from error
