@@ -115,9 +115,11 @@ impl Service {
         let resumes_mid_revision = !query.after.is_empty();
         let (mut backoff, inbox) = (MIN_WATCH_BACKOFF, Arc::<Inbox>::default());
         let mut has_caught_up = false;
+        // The watch stays registered while it reads the change that woke it, so that a compaction cannot cancel it.
+        let mut woken = None;
         loop {
             let is_new_watch = query.revision == 0;
-            let registration = match self.poll_changes(&query, login, &inbox, reply).await {
+            let registration = match self.poll_changes(&query, login, woken.as_ref(), &inbox, reply).await {
                 Ok(PollOutcome::Finished) => return None,
                 Ok(PollOutcome::NoMemory) => {
                     sleep(backoff).await;
@@ -126,6 +128,7 @@ impl Service {
                 }
                 Ok(PollOutcome::NoChanges(Position { revision, after }, registration)) => {
                     (query.revision, query.after) = (revision, after);
+                    woken = None;
                     registration
                 }
                 // A denial ends the watch for good, so catch up with the leader and try once more. This node may not
@@ -152,6 +155,7 @@ impl Service {
                 if revision > query.revision {
                     (query.revision, query.after) = (revision, Vec::new());
                 }
+                woken = Some(registration);
             }
             if must_respond || Instant::now() >= until {
                 let (next, after) = (query.revision, query.after);
@@ -165,6 +169,7 @@ impl Service {
         &self,
         query: &WatchQuery,
         login: Login,
+        woken: Option<&Registration>,
         inbox: &Arc<Inbox>,
         reply: &Reply,
     ) -> Result<PollOutcome, Refusal> {
@@ -173,7 +178,7 @@ impl Service {
             self.parts.node.read_index().await.map_err(|error| self.read_refusal(error))?;
         }
         let _permit = self.permit(reply.client(), Work::Watch).await;
-        self.with_feed(|feed| self.send_changes(query, login, feed, inbox, reply)).await?
+        self.with_feed(|feed| self.send_changes(query, login, feed, woken, inbox, reply)).await?
     }
 
     fn send_changes(
@@ -181,6 +186,7 @@ impl Service {
         query: &WatchQuery,
         login: Login,
         feed: &Feed,
+        woken: Option<&Registration>,
         inbox: &Arc<Inbox>,
         reply: &Reply,
     ) -> Result<PollOutcome, Refusal> {
@@ -192,7 +198,13 @@ impl Service {
         if query.revision == 0 {
             return Ok(PollOutcome::NoChanges(Position { revision: newest + 1, after: Vec::new() }, None));
         }
-        let just_compacted = || self.watches().retained_history(query.revision)?.changes(query);
+        let just_compacted = || {
+            let history = match woken {
+                Some(watch) => watch.compacted_history(feed, query.revision),
+                None => self.watches().retained_history(query.revision),
+            };
+            history?.changes(query)
+        };
         let Some(Changed { records, count, next }) = feed.changes(query).or_else(just_compacted) else {
             return Err(Refusal::Compacted { wanted: query.revision, oldest: feed.oldest_watchable() });
         };
