@@ -115,7 +115,7 @@ impl Service {
         let resumes_mid_revision = !query.after.is_empty();
         let (mut backoff, inbox) = (MIN_WATCH_BACKOFF, Arc::<Inbox>::default());
         let mut has_caught_up = false;
-        // The watch stays registered while it reads the change that woke it, so that a compaction cannot cancel it.
+        // The notifier keeps compacted changes only for registered watches, so a woken watch stays registered while it reads.
         let mut woken = None;
         loop {
             let is_new_watch = query.revision == 0;
