@@ -213,7 +213,7 @@ fn archives() -> Vec<String> {
     let files = fs::read_dir(fixtures()).expect("the directory exists").flatten();
     let names = files.map(|file| file.file_name().to_string_lossy().into_owned());
     let names: Vec<_> = names.filter(|name| name.ends_with(".tar.gz")).collect();
-    assert!(names.len() >= 70, "{names:?}");
+    assert!(names.len() >= 80, "{names:?}");
     names
 }
 
@@ -297,8 +297,8 @@ async fn the_backups_of_each_release_restore_and_accept_writes() {
 
 /// The quick run's share of the tests above.
 #[tokio::test]
-async fn a_cluster_of_release_0_1_8_opens_with_its_keys() {
-    let mut fixture = Fixture::unpack("b5382e0b-snapshot.tar.gz");
+async fn a_cluster_of_release_0_1_9_opens_with_its_keys() {
+    let mut fixture = Fixture::unpack("b3fae264-snapshot.tar.gz");
     fixture.move_to_own_network();
     fixture.start();
     assert!(Some(fixture.kvctl(1, "export").await) == fixture.text("expected.jsonl"));
@@ -334,7 +334,9 @@ fn the_compressed_backup_of_release_0_1_7_is_read_with_its_keys() {
 
 #[tokio::test]
 async fn an_undo_resumes_from_the_plan_file_of_a_release() {
-    join_all(["0039dea0-undo.tar.gz", "37b16055-undo.tar.gz", "b5382e0b-undo.tar.gz"].map(resume_undo)).await;
+    let archives =
+        ["0039dea0-undo.tar.gz", "37b16055-undo.tar.gz", "b5382e0b-undo.tar.gz", "b3fae264-undo.tar.gz"];
+    join_all(archives.map(resume_undo)).await;
 }
 
 async fn resume_undo(archive: &str) {

@@ -25,9 +25,11 @@ pub(crate) enum Release {
     V0_1_6,
     #[value(name = "0.1.7")]
     V0_1_7,
-    #[default]
     #[value(name = "0.1.8")]
     V0_1_8,
+    #[default]
+    #[value(name = "0.1.9")]
+    V0_1_9,
 }
 
 impl Release {
@@ -48,7 +50,7 @@ impl Release {
             Self::V0_1_2 => 3,
             Self::V0_1_3 => 4,
             Self::V0_1_4 | Self::V0_1_5 | Self::V0_1_6 => 5,
-            Self::V0_1_7 | Self::V0_1_8 => 6,
+            Self::V0_1_7 | Self::V0_1_8 | Self::V0_1_9 => 6,
         }
     }
 
@@ -62,6 +64,7 @@ impl Release {
             Self::V0_1_6 => "0039dea0",
             Self::V0_1_7 => "37b16055",
             Self::V0_1_8 => "b5382e0b",
+            Self::V0_1_9 => "b3fae264",
         }
     }
 }
