@@ -9,6 +9,7 @@
 //! once all changes up to it were sent. The reported revision is never lower than a watch's start revision, or than the
 //! revision of the last event that the watch sent.
 
+mod admission;
 mod events;
 mod oversized_revision;
 mod watcher;
@@ -25,6 +26,7 @@ use kv_client::etcd::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchReq
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use admission::{Admission, Reserved};
 use events::Responses;
 pub(crate) use events::events;
 use oversized_revision::OversizedRevision;
@@ -51,8 +53,7 @@ const INVALID_TOKEN: &str = "rpc error: code = Unauthenticated desc = etcdserver
 /// The watch id for a response that is not about one particular watch.
 const NO_WATCH: i64 = -1;
 
-/// Requests, each with its reserved memory.
-type Batch = Vec<(RequestUnion, Share)>;
+type Batch = Vec<Reserved>;
 
 struct Stream {
     api: Arc<Api>,
@@ -87,6 +88,7 @@ pub(crate) async fn serve(
     sender: ResponseSender,
 ) -> Result<(), Status> {
     let interval = api.service.parts().config.watch_progress_interval;
+    let mut admission = Admission::new(Arc::clone(&api.client.memory));
     let mut stream =
         Stream { api, sender, inbox: Arc::default(), open: OpenWatches::default(), needed_bytes: 0 };
     let (mut waiting, mut requests_ended, mut progress_timer) = (Batch::new(), false, pin!(sleep(interval)));
@@ -101,10 +103,14 @@ pub(crate) async fn serve(
                 catch_up_for(Arc::clone(&stream.api), stream.sender.clone(), mem::take(&mut waiting));
             catching_up = Some(Box::pin(stream.api.service.workers().run(caught_up)));
         }
+        let has_room = waiting.len() + admission.waiting() < MAX_WATCH_REQUESTS_PER_BATCH;
         tokio::select! {
             biased;
-            next = requests.next::<WatchRequest>(), if !requests_ended && waiting.len() < MAX_WATCH_REQUESTS_PER_BATCH => match next? {
-                Some((request, share)) => waiting.extend(request.request_union.map(|request| (request, share))),
+            admitted = admission.next() => waiting.push(admitted),
+            next = requests.next::<WatchRequest>(), if !requests_ended && has_room => match next? {
+                Some((request, share)) => {
+                    waiting.extend(request.request_union.and_then(|request| admission.admit(request, share)));
+                }
                 // After the last request, the watches continue until the client closes the stream.
                 None => requests_ended = true,
             },
@@ -187,7 +193,7 @@ impl Stream {
         let Self { api, sender, inbox, open, .. } = self;
         let _permit = api.service.permit(&api.client, Work::Watch).await;
         let mut handle = |feed: &Feed| {
-            let responses = batch.drain(..).filter_map(|(request, _)| open.handle(api, inbox, feed, request));
+            let responses = batch.drain(..).filter_map(|request| open.handle(api, inbox, feed, request));
             responses.for_each(|response| sender.send(&response));
         };
         while api.service.with_feed(&mut handle).await.is_err() {
@@ -348,21 +354,23 @@ impl OpenWatches {
         api: &Api,
         inbox: &Arc<Inbox>,
         feed: &Feed,
-        request: RequestUnion,
+        (request, memory): Reserved,
     ) -> Option<WatchResponse> {
         let revision = feed.revision();
         let response = WatchResponse { header: Some(header(api, revision)), ..Default::default() };
         match request {
-            RequestUnion::CreateRequest(request) => Some(match self.create(api, inbox, feed, &request) {
-                Ok(watch_id) => WatchResponse { watch_id, created: true, ..response },
-                Err(cancel_reason) => WatchResponse {
-                    watch_id: NO_WATCH,
-                    created: true,
-                    canceled: true,
-                    cancel_reason,
-                    ..response
-                },
-            }),
+            RequestUnion::CreateRequest(request) => {
+                Some(match self.create(api, inbox, feed, &request, memory) {
+                    Ok(watch_id) => WatchResponse { watch_id, created: true, ..response },
+                    Err(cancel_reason) => WatchResponse {
+                        watch_id: NO_WATCH,
+                        created: true,
+                        canceled: true,
+                        cancel_reason,
+                        ..response
+                    },
+                })
+            }
             RequestUnion::CancelRequest(request) => {
                 let watcher = self.watchers.remove(&request.watch_id)?;
                 Some(WatchResponse { watch_id: watcher.id, canceled: true, ..response })
@@ -386,12 +394,13 @@ impl OpenWatches {
         inbox: &Arc<Inbox>,
         feed: &Feed,
         request: &WatchCreateRequest,
+        memory: Share,
     ) -> Result<i64, String> {
         let mut id = request.watch_id;
         if id == 0 {
             id = (self.next_id..).find(|id| !self.watchers.contains_key(id)).unwrap_or_default();
         }
-        let mut watcher = Watcher::new(api, inbox, feed, request, id)?;
+        let mut watcher = Watcher::new(api, inbox, feed, request, id, memory)?;
         if self.watchers.contains_key(&id) {
             return Err("mvcc: duplicate watch ID provided on the WatchStream".to_owned());
         }

@@ -5,12 +5,14 @@ use std::time::{Duration, Instant};
 use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
 use kv_client::etcd::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest,
-    RangeResponse, RequestOp, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
+    RangeResponse, RequestOp, TxnRequest, TxnResponse, WatchCancelRequest, WatchCreateRequest, WatchRequest,
+    WatchResponse,
 };
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::store::put;
+use super::watches::{create, open, send};
 use super::{Grpc, grpc_error, start};
 use crate::cluster::Cluster;
 use crate::testkit::http2::{Connection, encode};
@@ -111,6 +113,30 @@ async fn large_requests_are_refused_while_request_memory_is_exhausted() {
     assert_eq!(calls.join_next().await.unwrap().unwrap(), Err(grpc_error(14, "too many requests")));
     // This put succeeds, because the node has freed the memory of the refused request.
     put(&grpc, "key", vec![b'v'; MEGABYTE]).await;
+}
+
+#[tokio::test]
+async fn a_watch_waits_for_memory_which_a_cancellation_can_free() {
+    let cluster = Cluster::start_with(1, &["--request-memory", "8MiB"]);
+    let grpc = Grpc::connect(&cluster.nodes[cluster.leader().await].client).await;
+    let mut watches = open(&grpc).await;
+    let key = "k".repeat(4000);
+    let mut created = 0;
+    loop {
+        assert!(created < 10_000, "the watches never fill the memory");
+        send(&watches, RequestUnion::CreateRequest(create(&key, "")));
+        let Ok(response) = timeout(Duration::from_secs(1), watches.expect()).await else { break };
+        assert!(response.created && !response.canceled, "{response:?}");
+        created += 1;
+    }
+    for watch_id in 0..created {
+        send(&watches, RequestUnion::CancelRequest(WatchCancelRequest { watch_id }));
+    }
+    let mut waited = None;
+    for _ in 0..=created {
+        waited = waited.or(Some(watches.expect().await).filter(|response| response.created));
+    }
+    assert_eq!(waited.map(|response| (response.watch_id, response.canceled)), Some((created, false)));
 }
 
 #[tokio::test]

@@ -11,12 +11,11 @@ use kv_client::protocol::WatchQuery;
 
 use super::oversized_revision::OversizedRevision;
 use super::{DENIED, events};
-use crate::limits::WATCH_COST_BYTES;
 use crate::server::etcd::kv;
 use crate::server::rpc::framing::Encoding;
 use crate::server::rpc::responses::ResponseSender;
 use crate::server::rpc::{Api, errors};
-use crate::service::{Backpressure, Share, Use, WatchGuard};
+use crate::service::{Backpressure, Share, WatchGuard};
 use crate::store::{Encoded, Events, Feed};
 use crate::tasks::notifier::{Inbox, Registration};
 
@@ -78,6 +77,7 @@ impl Watcher {
         feed: &Feed,
         request: &WatchCreateRequest,
         id: i64,
+        memory: Share,
     ) -> Result<Self, String> {
         let newest = feed.revision();
         // A negative start revision means the start of the history. Newer etcd releases reject it, but existing clients
@@ -95,16 +95,11 @@ impl Watcher {
         if !query.end.is_empty() && query.end <= query.start {
             return Err("mvcc: watcher range is empty".to_owned());
         }
-        let bytes = WATCH_COST_BYTES + 4 * (query.start.len() + query.end.len());
         Ok(Self {
             id,
             accepts_fragments: request.fragment,
             is_unconfirmed: request.start_revision != 0,
-            _memory: api
-                .client
-                .memory
-                .try_take(Use::Open, bytes)
-                .ok_or_else(|| errors::too_many_requests().text.into_owned())?,
+            _memory: memory,
             registration: api.service.watches().register(feed, &query, inbox, id),
             query,
             compacted: if start == feed.oldest_revision() { start } else { 0 },
