@@ -147,6 +147,7 @@ pub(crate) struct ListenPlan {
 }
 
 /// The checked settings of one port.
+#[derive(Clone)]
 pub(crate) struct Port {
     /// "client", "peer" or "metrics".
     pub(crate) name: &'static str,

@@ -92,11 +92,12 @@ impl Node {
                     true => Some(Ports::bind(plan, None).await?.0),
                     false => None,
                 };
+                let health = bound.as_ref().map(|ports| ports.health.clone()).unwrap_or_default();
                 let (client, peer) =
                     bound.map_or((None, None), |ports| (Some(ports.client), Some(ports.peer)));
                 let client = Box::new(EmbeddedListener { port: client, incoming: Some(incoming) });
                 let peer = Box::new(EmbeddedListener { port: peer, incoming: None });
-                Daemon::start(&Os, config, Ports { client, peer, network }, None, workers).await
+                Daemon::start(&Os, config, Ports { client, peer, network, health }, None, workers).await
             };
             match started_daemon.await {
                 Err(error) => drop(started_tx.send(Err(error))),

@@ -113,7 +113,7 @@ pub(super) async fn prepare(
             name: config.name.clone(),
             wait_reason: wait_reason.subscribe(),
             max_clients: 0,
-            refuses_channels: true,
+            refuses_clients: true,
         });
         let takeover = takeover::run(&settings, (&*connector, &mut *ports.peer), &wait_reason);
         let result = probes.during(&mut *ports.client, metrics, takeover).await;

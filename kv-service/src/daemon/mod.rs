@@ -57,7 +57,7 @@ use crate::node::proposals::Tags;
 use crate::node::wiring::{NodeParts, RunningNode, transfer_leadership};
 use crate::node::{Os, calls, peer_records};
 use crate::server::{Monitoring, Policy, Server, ServerContext, await_candidate_removal, startup};
-use crate::service::{self, Budget, Service, Shared};
+use crate::service::{self, Budget, Health, Service, Shared};
 use crate::store::journal::{Journal, MAX_JOURNAL_BYTES};
 use crate::store::wall_clock::WallClock;
 use crate::store::{SharedAccess, Store};
@@ -161,6 +161,7 @@ fn shared_state(
     config: &NodeConfig,
     journal: Option<&Journal>,
     (access, memory): (SharedAccess, &Memory),
+    health: Health,
     workers: Workers,
 ) -> Shared {
     let clock = ClusterClock::new(host.clock(), journal.map(|journal| journal.clock().clone()));
@@ -168,7 +169,7 @@ fn shared_state(
     let activity = Arc::clone(memory.activity());
     let watches =
         Notifier::with_max_retained_bytes(Limit::cap_buffer(config.memory.limit, MAX_RETAINED_BYTES, 32));
-    Shared { clock, quota, watches, access, activity, workers, ..Shared::default() }
+    Shared { clock, quota, watches, access, activity, health, workers, ..Shared::default() }
 }
 
 fn new_journal(host: &impl BackupHost, config: &NodeConfig, memory: &Memory) -> Journal {
@@ -221,7 +222,7 @@ fn probe_responder(
         name: config.name.clone(),
         wait_reason: wait_reason.subscribe(),
         max_clients: limits.clients as usize,
-        refuses_channels: false,
+        refuses_clients: false,
     })
 }
 
@@ -256,7 +257,7 @@ impl<F: Fs> Daemon<F> {
         let PreparedNode { directory, opened, local, profile, transport, ancestors, access, preloaded } =
             probes.during(&mut *ports.client, &mut metrics, prepare).await?;
         let journal = config.backup.is_some().then(|| new_journal(host, &config, &memory));
-        let shared = shared_state(host, &config, journal.as_ref(), (access, &memory), workers);
+        let shared = shared_state(host, &config, journal.as_ref(), (access, &memory), ports.health, workers);
         let node_parts = NodeParts {
             opened,
             files: directory.side_files(),

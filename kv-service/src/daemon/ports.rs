@@ -1,6 +1,8 @@
 //! Binds the client, peer and metrics ports, warns about insecure settings, and builds the connector for dialling
 //! peers.
 
+mod client_port;
+
 use std::fs::{Permissions, set_permissions};
 use std::future::poll_fn;
 use std::io;
@@ -16,11 +18,13 @@ use raft_net::tls::{Servers, Tls, TlsConnector, TlsError, TlsListener};
 use super::StartError;
 use super::certificates::{load, warn_of_certificate_problems};
 use crate::config::listen::{ListenPlan, Port};
-use crate::config::port_zero::Socket;
+use crate::config::port_zero::{Socket, resolve_url};
 use crate::config::url::{DialSchemes, Url};
 use crate::membership::schemes::Schemes;
 use crate::node::address::Address;
 use crate::node::network::Network;
+use crate::service::Health;
+use client_port::ClientPort;
 
 /// The sockets on which the node listens.
 pub(crate) struct Ports {
@@ -28,6 +32,8 @@ pub(crate) struct Ports {
     pub(crate) peer: Box<dyn Listener>,
     /// Used for outgoing connections to other nodes.
     pub(crate) network: Network,
+    /// The condition of the node that will use these ports, which `client` follows.
+    pub(crate) health: Health,
 }
 
 impl Ports {
@@ -51,16 +57,23 @@ impl Ports {
                 client_tls.as_ref().is_some_and(|tls| peer_tls.trusts_authority_of(tls)),
             );
         }
-        let ports = Self {
-            client: listen(&client, client_tls.as_ref(), socket_mode, &mut sockets).await?,
-            peer: listen(&peer, peer_tls.as_ref(), socket_mode, &mut sockets).await?,
-            network,
+        let client_sockets = listen(&client, client_tls.as_ref(), socket_mode, &mut sockets).await?;
+        let peer = listen(&peer, peer_tls.as_ref(), socket_mode, &mut sockets).await?;
+        let metrics = Port { name: "metrics", urls: metrics, has_explicit_urls: true, ..client.clone() };
+        let metrics = match metrics.urls.is_empty() {
+            true => None,
+            false => Some(listen(&metrics, client_tls.as_ref(), socket_mode, &mut sockets).await?),
         };
-        if metrics.is_empty() {
-            return Ok((ports, None, sockets));
-        }
-        let metrics = Port { name: "metrics", urls: metrics, has_explicit_urls: true, ..client };
-        Ok((ports, Some(listen(&metrics, client_tls.as_ref(), socket_mode, &mut sockets).await?), sockets))
+        let health = Health::default();
+        let urls = client.urls.iter().map(|url| resolve_url(&sockets, client.name, url)).collect();
+        let client = Box::new(ClientPort {
+            sockets: Some(client_sockets),
+            health: health.clone(),
+            port: Port { urls, ..client },
+            tls: client_tls,
+            socket_mode,
+        });
+        Ok((Self { client, peer, network, health }, metrics, sockets))
     }
 
     /// Builds the connector for dialling peers, without binding any port.

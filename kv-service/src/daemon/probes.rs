@@ -17,7 +17,7 @@ pub(super) struct ProbeResponder {
 
 impl ProbeResponder {
     pub(super) fn new(client: Settings) -> Self {
-        let metrics = Settings { max_clients: 0, refuses_channels: false, ..client.clone() };
+        let metrics = Settings { max_clients: 0, refuses_clients: false, ..client.clone() };
         Self { client: StartupPort::new(client), metrics: StartupPort::new(metrics) }
     }
 

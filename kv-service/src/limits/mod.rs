@@ -20,9 +20,9 @@
 //!
 //! Other modules import limits from here and must not alias them.
 
+pub(crate) mod connections;
 pub(crate) mod eviction;
 pub(crate) mod guards;
-pub(crate) mod shedding;
 pub(crate) mod shutdown;
 #[cfg(test)]
 mod tests;
@@ -187,9 +187,6 @@ pub(crate) const RESTRICTED_CONNECTION_TIMEOUT: Duration = Duration::from_secs(5
 
 /// The timeout for the client's hello message.
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// While taking over etcd's data, the node closes an HTTP/2 connection that sends no request within this time.
-pub(crate) const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The node closes a native connection if a partly received frame or a pending write makes no progress for this
 /// long.

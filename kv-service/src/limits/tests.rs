@@ -39,7 +39,7 @@ fn sizing_table_matches_the_limits() {
         ("concurrent backup downloads per node", count(MAX_BACKUPS_PER_NODE as u64)),
         ("time to receive a request", time(REQUEST_ARRIVAL_TIMEOUT)),
         ("time to receive the next 64 KiB of a gRPC message", time(PARTIAL_MESSAGE_TIMEOUT)),
-        ("time to receive HTTP/1 headers", time(shedding::HTTP_HEADER_TIMEOUT)),
+        ("time to receive HTTP/1 headers", time(connections::HTTP_HEADER_TIMEOUT)),
         ("stalled native frame", time(STALL_TIMEOUT)),
         ("stalled reader of a large etcd API range or backup", time(UNREAD_RESPONSE_TIMEOUT)),
         ("silent HTTP/2 client", time(HTTP2_PING_INTERVAL)),

@@ -47,7 +47,8 @@ pub(crate) struct RemedyTexts {
     /// The steps for a member that was left out when its cluster was recovered.
     pub(crate) rejoin: &'static str,
     /// The steps for a node that was removed.
-    pub(crate) add_again: &'static str,
+    #[cfg(feature = "server")]
+    pub(crate) add_again: fn(&raft_net::Local) -> String,
     /// The command that records the peer address of a member.
     pub(crate) update_command: &'static str,
     pub(crate) create_at_once: &'static str,
@@ -74,7 +75,14 @@ impl RemedyTexts {
         recovery_help: "kvd recover --help",
         rejoin: "move the data aside, start the node with --join-existing and with the recovered node in \
                  --join, and add it with kvctl member add",
-        add_again: "add it again with kvctl member add (you can keep or empty its data directory)",
+        // With its client port closed, the node cannot tell `kvctl` its id.
+        #[cfg(feature = "server")]
+        add_again: |node| {
+            let peer = shell_word(&node.peer_address);
+            let client = shell_word(&node.client_address);
+            let options = format!(" --peer {peer} --client {client} --id {}", node.node_id);
+            format!("add it again with kvctl member add {}", shell_operand(&node.name, &options))
+        },
         update_command: "kvctl member add",
         create_at_once: "start this node once with --create-at-once",
     };
@@ -98,8 +106,12 @@ impl RemedyTexts {
         recovery_help: Self::KVD.recovery_help,
         rejoin: "run etcdctl member add against the recovered node, and start the rejoining node with the printed \
              environment variables and an empty data directory",
-        add_again: "run etcdctl member add, and start the node with the printed environment variables and an empty data \
-             directory",
+        #[cfg(feature = "server")]
+        add_again: |_| {
+            "run etcdctl member add, and start the node with the printed environment variables and an empty data \
+             directory"
+                .to_owned()
+        },
         update_command: "etcdctl member update",
         create_at_once: "start this node once with the environment variable KV_CREATE_AT_ONCE=true",
     };
@@ -117,7 +129,8 @@ impl RemedyTexts {
         recovery_help: "\"Backups and disaster recovery\" in the library guide",
         rejoin: "start the replica with an empty directory and with only the recovered replica in its list, and \
                  call add_member",
-        add_again: "call add_member on a member",
+        #[cfg(feature = "server")]
+        add_again: |_| Self::LIBRARY.add_new.to_owned(),
         update_command: "add_member",
         create_at_once: "set ExtraOptions::create_at_once",
     };

@@ -2,6 +2,7 @@
 
 mod calls;
 mod connection;
+mod gate;
 mod header_timer;
 mod health;
 mod http2;
@@ -9,11 +10,10 @@ mod keys;
 mod pages;
 mod rebinding;
 mod routes;
-mod shedding;
 mod top;
 mod ui;
 mod websocket;
 
 pub(super) use connection::{Sniffed, Version, serve, serve_with};
-pub(crate) use http2::{Resources, await_request, read_more};
-pub(super) use shedding::refuse_while_starting;
+pub(super) use gate::{Unanswered, read_more, refuse_call};
+pub(crate) use http2::Resources;

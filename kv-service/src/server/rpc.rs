@@ -28,7 +28,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::{Semaphore, watch};
-use tokio::time::Instant;
 
 use kv_client::command::UserId;
 use raft_net::connector::Access;
@@ -95,9 +94,6 @@ pub(crate) struct Api {
     /// Keeps the token of the call from expiring.
     _token: Option<InUse>,
     pub(super) client: Arc<Client>,
-    connected_at: Instant,
-    /// Whether the client waited for the node's first frame while the node was not serving, and is not written in Go.
-    pub(super) is_delayed_channel: bool,
     /// The memory category for a partially received request.
     partial_request_use: Use,
     /// Limits concurrent retries of reads that were refused for lack of response memory.
@@ -126,8 +122,6 @@ impl Api {
             is_health_check: Arc::default(),
             _token: None,
             client,
-            connected_at: Instant::now(),
-            is_delayed_channel: false,
             partial_request_use: Use::Arriving,
             retries: Arc::new(Semaphore::new(MAX_READ_RETRIES_PER_CONNECTION)),
             stopping,
@@ -139,18 +133,6 @@ impl Api {
         let is_health_check = key == b"health";
         self.is_health_check.store(is_health_check, Ordering::Relaxed);
         is_health_check
-    }
-
-    pub(super) fn is_health_check(&self) -> bool {
-        self.is_health_check.load(Ordering::Relaxed)
-    }
-
-    /// The time from which the node paces its refusal of a Go client's call that `began` then. The delay of the connection
-    /// counts, so that a client with other members moves on at once. If this node reaches a peer but no quorum, that peer
-    /// probably uses up attempts too, so each call waits.
-    pub(super) fn go_pacing_start(&self, began: Instant) -> Instant {
-        let shares_outage = self.service.health().current().lacks_quorum && self.service.reaches_a_peer();
-        if shares_outage { began } else { self.connected_at }
     }
 
     /// Returns and clears the flag that marks a health check. etcd's tools read the key `health`, then list the alarms on

@@ -1,8 +1,8 @@
 //! Serves the client port during startup, before Raft runs.
 //!
-//! Liveness probes pass, because a restart would not help, and other probes fail. While the node reads its disk, all
-//! other clients wait for the server, so a gRPC channel does not become ready and its client uses other members. While
-//! the node waits for its peers or for memory, which may never end, they fail with that reason.
+//! Liveness probes pass, because a restart would not help, and other probes fail. etcd clients wait for the server, as they
+//! do at any node that has not caught up. Native clients wait while the node reads its disk. While it waits for its peers
+//! or for memory, which may never end, they fail with that reason.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -25,15 +25,14 @@ use tokio::time::{sleep, timeout};
 use super::close::close_gracefully;
 use super::error::ConnectionError;
 use super::handshake::{Protocol, detect_protocol};
-use super::http::{await_request, read_more};
+use super::http::{Unanswered, read_more};
 use super::rpc::body::Incoming;
 use super::rpc::framing::Encoding;
 use super::rpc::responses::{Outgoing, text};
 use super::rpc::status::{Code, Status};
 use super::{NewestConnections, back_off, http};
-use crate::limits::shedding::RETRY_PACING_TIME;
 use crate::limits::{
-    FIRST_REQUEST_TIMEOUT, MAX_CONNECTIONS_WHILE_STARTING, MIN_CONNECTIONS_WHILE_STARTING, QUIET_START_TIME,
+    MAX_CONNECTIONS_WHILE_STARTING, MIN_CONNECTIONS_WHILE_STARTING, QUIET_START_TIME,
     RESTRICTED_CONNECTION_TIMEOUT,
 };
 use crate::service::Budget;
@@ -46,9 +45,9 @@ pub(crate) struct Settings {
     pub(crate) wait_reason: watch::Receiver<Option<String>>,
     /// How many connections the server will admit.
     pub(crate) max_clients: usize,
-    /// Whether to refuse all requests, and close gRPC channels before they become ready. During a migration from etcd,
-    /// this makes clients stay with the members that still run etcd.
-    pub(crate) refuses_channels: bool,
+    /// Whether to refuse clients instead of holding them. During a migration from etcd, this makes them stay with the
+    /// members that still run etcd.
+    pub(crate) refuses_clients: bool,
 }
 
 /// The connections that one port has accepted during startup. Dropping it closes them.
@@ -134,15 +133,11 @@ async fn serve(
         drop(shared.waiting.send(accepted));
         return Ok(());
     };
-    if protocol == Protocol::Http(http::Version::Http2) {
-        // Keep a gRPC channel out of its client's balancer for most of the time, as a node does that is not serving.
-        _ = timeout(RETRY_PACING_TIME, await_request(&mut accepted.stream, &mut first_bytes)).await;
-    }
     let answered = answer(accepted, protocol, first_bytes, &shared, has_started);
     timeout(RESTRICTED_CONNECTION_TIMEOUT, answered).await.unwrap_or(Ok(()))
 }
 
-/// Returns at once for a health probe. For other clients, returns only when there is a reason to refuse them.
+/// Returns at once for a health probe, and for a native client once there is a reason to refuse it.
 /// Cancel-safe: all bytes that were read are in `bytes`.
 async fn wait_until_answerable(
     stream: &mut BoxStream,
@@ -156,22 +151,11 @@ async fn wait_until_answerable(
         read_more(stream, bytes).await?;
     };
     let protocol = detect_protocol(first).ok_or(ConnectionError::UnknownProtocol { found: first })?;
-    let is_http2 = matches!(protocol, Protocol::Http(http::Version::Http2));
-    if settings.refuses_channels {
-        if is_http2 {
-            timeout(FIRST_REQUEST_TIMEOUT, await_request(stream, bytes)).await.map_err(io::Error::from)??;
-        }
-        return Ok(protocol);
-    }
-    let mut wait_reason = settings.wait_reason.clone();
-    let is_probe = tokio::select! {
-        biased;
-        _ = wait_reason.wait_for(Option::is_some) => return Ok(protocol),
-        method = await_request(stream, bytes), if is_http2 => method?.is_safe(),
-        () = ready(()), if !is_http2 => matches!(&first, b"GET " | b"HEAD" | b"OPTI"),
-    };
-    if !is_probe {
-        _ = wait_reason.wait_for(Option::is_some).await;
+    match (protocol, settings.refuses_clients) {
+        (Protocol::Http(version), true) => Unanswered { stream, bytes, version }.reject_etcd_client().await?,
+        (Protocol::Http(version), false) => Unanswered { stream, bytes, version }.hold_etcd_client().await?,
+        (Protocol::Native, true) => {}
+        (Protocol::Native, false) => _ = settings.wait_reason.clone().wait_for(Option::is_some).await,
     }
     Ok(protocol)
 }
@@ -217,7 +201,10 @@ fn respond(request: &Request<Incoming>, reason: String) -> Response<Outgoing> {
         "/health" if is_serializable => return health(true, ""),
         "/health" => health(false, &reason),
         _ if request.method().is_safe() => Response::new(Outgoing::Text(format!("{reason}\n").into())),
-        _ => return http::refuse_while_starting(request, Status::new(Code::Unavailable, reason)),
+        _ => {
+            let encoding = Encoding::from_headers(request.headers());
+            return http::refuse_call(encoding, request, Status::new(Code::Unavailable, reason));
+        }
     };
     *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
     response
@@ -235,7 +222,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_probes_are_answered_until_there_is_a_reason_to_refuse_the_others() {
+    async fn probes_are_answered_at_once_native_clients_once_there_is_a_reason_and_etcd_clients_never() {
         let (get, post) = (http2(0x82), http2(0x83));
         let channel = &get[..24];
         let cases = [
@@ -249,7 +236,7 @@ mod tests {
         for (sent, is_probe) in cases {
             let (reason, wait_reason) = watch::channel(None);
             let settings =
-                Settings { name: String::new(), wait_reason, max_clients: 0, refuses_channels: false };
+                Settings { name: String::new(), wait_reason, max_clients: 0, refuses_clients: false };
             let (mut client, server) = duplex(1024);
             client.write_all(sent).await.unwrap();
             let (mut stream, mut bytes) = (Box::new(server) as BoxStream, BytesMut::new());
@@ -257,7 +244,7 @@ mod tests {
                 || wait_until_answerable(&mut stream, &mut bytes, &settings).now_or_never().is_some();
             assert_eq!(is_answered(), is_probe, "{sent:?}");
             reason.send_replace(Some("no memory".to_owned()));
-            assert!(is_answered(), "{sent:?}");
+            assert_eq!(is_answered(), is_probe || sent == PREAMBLE, "{sent:?}");
         }
     }
 }

@@ -2,6 +2,7 @@
 
 pub(super) mod availability;
 pub(super) mod elections;
+mod full_disk;
 pub(super) mod guards;
 pub(super) mod lifecycle;
 pub(super) mod metrics;

@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use kv_client::{Client, Error};
+use kv_client::{Client, Error, TcpConnector};
 use kv_service::replica::{Application, Options, Replica};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
 use crate::cluster::{Cluster, env_number, eventually};
+use crate::http::exchange;
 
 const FLAGS: [&str; 2] = ["--snapshot-bytes", "8MiB"];
 /// The default of `kvd`. Other tests use shorter segments.
@@ -107,6 +108,15 @@ async fn fill_and_recover(mebibytes: u64, flags: &[&str], bytes: usize) {
     let client = cluster.client();
     let written = fill(&client, mebibytes, bytes).await;
     assert!(client.get(key(0)).await.expect("reads work on full disks").value.is_some());
+    for node in &cluster.nodes {
+        let body = r#"{"key":"bm9uZQ=="}"#;
+        let delete = format!(
+            "POST /v3/kv/deleterange HTTP/1.1\r\nhost: node\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        let response = exchange(&TcpConnector, &node.client, delete.as_bytes(), RECOVERY_TIMEOUT).await;
+        assert!(response.starts_with("HTTP/1.1 200"), "{} must take a delete: {response}", node.name);
+    }
     let mut slowest = Duration::ZERO;
     for number in (0..written).step_by(2) {
         let began = Instant::now();

@@ -29,10 +29,8 @@ use tokio::time::{Instant, sleep};
 use crate::backup::etcd::access::etcd_permission;
 use crate::limits::FAILED_STEP_BACKOFF;
 use crate::server::rpc::call::{Call, unexpected};
-use crate::server::rpc::retries::Retries;
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
-use crate::service::Lifecycle;
 use crate::store::{Access, Rights};
 
 pub(crate) async fn authenticate(
@@ -40,12 +38,7 @@ pub(crate) async fn authenticate(
     request: AuthenticateRequest,
 ) -> Result<AuthenticateResponse, Status> {
     let service = Arc::clone(&call.api.service);
-    // A node that does not know its users yet needs a leader. The Go client tries another member meanwhile.
-    let patience = match call.retries {
-        Retries::ReadsAndWrites => call.retries.earliest_refusal(Instant::now(), call.expires),
-        Retries::Reads | Retries::Nothing => call.deadline,
-    };
-    service.wait_until_logins_work(patience).await.map_err(|refusal| errors::refused(&refusal))?;
+    service.wait_for_secret(call.deadline).await.map_err(|refusal| errors::refused(&refusal))?;
     let access = service.access();
     if !access.is_enabled() {
         // Catch up in case authentication was just enabled. Without a leader, fall back to the local state.
@@ -58,12 +51,9 @@ pub(crate) async fn authenticate(
     let user = service.log_in(&credentials, call.api.client.source).await;
     let user = user.map_err(|refusal| errors::refused(&refusal))?;
     let Secret(token) = call.api.policy.tokens.issue(&service.access(), user).ok_or_else(unexpected)?;
-    // The wait for a password check can outlast the deadline, and a node that is not serving may have no revision.
-    let header = match service.lifecycle() {
-        Lifecycle::Serving => Call::with_default_timeout(&call.api).header().await.ok(),
-        _ => None,
-    };
-    Ok(AuthenticateResponse { header: Some(header.unwrap_or_else(|| call.api.header(0, 0))), token })
+    // The wait for a password check can outlast the deadline.
+    let header = Call::with_default_timeout(&call.api).header().await?;
+    Ok(AuthenticateResponse { header: Some(header), token })
 }
 
 /// Reads the users and roles linearizably. Fails unless the caller has the `root` role.

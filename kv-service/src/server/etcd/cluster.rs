@@ -5,7 +5,7 @@ use kv_client::etcd::etcdserverpb::{
     MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest,
     MemberUpdateResponse, ResponseHeader,
 };
-use kv_client::protocol::{Body, ChangeRefusal, MemberChange, Reason, Refusal};
+use kv_client::protocol::{Body, ChangeRefusal, MemberChange, Refusal};
 use raft_core::configuration;
 use raft_core::types::NodeId;
 use tokio::time::{Instant, sleep};
@@ -23,10 +23,6 @@ pub(crate) async fn list(mut call: Call, request: MemberListRequest) -> Result<M
         call.catch_up().await?;
     }
     let (header, members) = members(&mut call).await?;
-    // Clients replace their endpoints with this list, so it must never be empty.
-    if members.is_empty() {
-        return Err(refused(&Refusal::NotApplied(Reason::NoCluster)));
-    }
     Ok(MemberListResponse { header: Some(header), members })
 }
 
@@ -40,11 +36,13 @@ pub(crate) async fn add(mut call: Call, request: MemberAddRequest) -> Result<Mem
         None => Edit::Reserve { id: service.random_member_id(), peer, is_learner },
     };
     let id = edit(&mut call, change).await?.get();
-    let (header, members) = members(&mut call).await?;
-    // Clients rely on the `member` field, so fill it in even if another client has already removed the member.
-    let fallback = Member { id, peer_ur_ls: request.peer_ur_ls, is_learner, ..Member::default() };
-    let member = members.iter().find(|member| member.id == id).cloned().unwrap_or(fallback);
-    Ok(MemberAddResponse { header: Some(header), member: Some(member), members })
+    let (header, mut members) = members(&mut call).await?;
+    // etcdctl prints the new node's settings from this list, which lacks the member if this node lags.
+    if members.iter().all(|member| member.id != id) {
+        members.push(Member { id, peer_ur_ls: request.peer_ur_ls, is_learner, ..Member::default() });
+    }
+    let member = members.iter().find(|member| member.id == id).cloned();
+    Ok(MemberAddResponse { header: Some(header), member, members })
 }
 
 /// Returns the node that is waiting at `address` to join under its own ID.

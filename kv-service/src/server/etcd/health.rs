@@ -17,9 +17,7 @@ use crate::server::rpc::status::{Code, Status};
 fn status(api: &Api, request: &HealthCheckRequest) -> ServingStatus {
     match () {
         () if !request.service.is_empty() => ServingStatus::ServiceUnknown,
-        () if *api.stopping.borrow() || api.service.health().current().is_removed => {
-            ServingStatus::NotServing
-        }
+        () if *api.stopping.borrow() => ServingStatus::NotServing,
         () => ServingStatus::Serving,
     }
 }
@@ -31,7 +29,7 @@ pub(crate) async fn check(call: Call, request: HealthCheckRequest) -> Result<Hea
     }
 }
 
-/// Sends the status once. Like all streams, the call ends with `Unavailable` when the node stops or is removed.
+/// Sends the status once. Like all streams, the call ends with `Unavailable` when the node stops serving.
 pub(crate) async fn watch(
     api: Arc<Api>,
     requests: Requests,

@@ -76,10 +76,7 @@ pub(crate) async fn alarm(mut call: Call, request: AlarmRequest) -> Result<Alarm
     if request.action() != AlarmAction::Get {
         call.api.check_operator().await?;
     }
-    // Without a leader, fall back to the local state.
-    if call.api.service.has_leader() {
-        call.catch_up().await?;
-    }
+    call.catch_up().await?;
     let kind = [AlarmKind::NoSpace, AlarmKind::Corrupt]
         .into_iter()
         .find(|kind| alarm_type(*kind) == request.alarm());

@@ -21,7 +21,7 @@ use crate::server::rpc::requests::Requests;
 use crate::server::rpc::responses::{Outgoing, ResponseSender, spawn_handler, text};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
-use crate::service::{Lifecycle, WithoutLeader};
+use crate::service::WithoutLeader;
 
 /// A backup that a background thread produces in chunks.
 struct Download {
@@ -39,16 +39,10 @@ impl Download {
     ) -> Result<Self, Status> {
         let permit = Arc::clone(&api.service.backup_downloads).try_acquire_owned();
         let permit = permit.map_err(|_all_taken| too_many_downloads())?;
-        match api.service.lifecycle() {
-            Lifecycle::Diverged => return Err(errors::diverged_backup()),
-            // The copy would wait for entries that this node cannot apply, and `etcdctl` repeats `Unavailable` forever.
-            Lifecycle::OutOfMemory if api.service.has_leader() => {
-                return Err(Status::new(
-                    Code::FailedPrecondition,
-                    api.service.parts().memory.shortage_message(),
-                ));
-            }
-            _ => {}
+        // The copy would be wrong, or would wait for entries that this node cannot apply. No retry here can help.
+        let now = api.service.health().current();
+        if now.has_diverged || now.cannot_apply() && api.service.has_leader() {
+            api.check_serving().map_err(|reason| Status::new(Code::FailedPrecondition, reason.text))?;
         }
         let store = api
             .service

@@ -16,46 +16,46 @@ use crate::service::{GrpcCall, GrpcCalls, Use};
 #[rustfmt::skip]
 static CALLS: &[Endpoint] = &[
     endpoint("/etcdserverpb.KV/Put", &["kv/put"], Route::Put),
-    endpoint("/etcdserverpb.KV/Range", &["kv/range"], Route::Range).for_operators().repeatable(),
+    endpoint("/etcdserverpb.KV/Range", &["kv/range"], Route::Range).for_operators(),
     endpoint("/etcdserverpb.KV/Txn", &["kv/txn"], Route::Transaction),
     endpoint("/etcdserverpb.KV/DeleteRange", &["kv/deleterange"], |call| boxed(call.unary(kv::delete))).for_operators(),
     endpoint("/etcdserverpb.KV/Compact", &["kv/compaction"], |call| boxed(call.unary(kv::compact))).for_operators(),
     endpoint("/etcdserverpb.Watch/Watch", &["watch"], |call| boxed(call.confirmed_stream(true, watch::serve))).bidi_stream(),
     endpoint("/etcdserverpb.Lease/LeaseGrant", &["lease/grant"], |call| boxed(call.unary(lease::grant))),
     endpoint("/etcdserverpb.Lease/LeaseRevoke", &["lease/revoke", "kv/lease/revoke"], |call| boxed(call.unary(lease::revoke))).for_operators(),
-    endpoint("/etcdserverpb.Lease/LeaseKeepAlive", &["lease/keepalive"], |call| boxed(call.confirmed_stream(false, lease::keep_alive))).bidi_stream().via_leader(),
+    endpoint("/etcdserverpb.Lease/LeaseKeepAlive", &["lease/keepalive"], |call| boxed(call.confirmed_stream(false, lease::keep_alive))).bidi_stream(),
     endpoint("/etcdserverpb.Lease/LeaseTimeToLive", &["lease/timetolive", "kv/lease/timetolive"], |call| boxed(call.unary(lease::time_to_live))),
     endpoint("/etcdserverpb.Lease/LeaseLeases", &["lease/leases", "kv/lease/leases"], |call| boxed(call.unary(lease::leases))),
-    endpoint("/etcdserverpb.Cluster/MemberList", &["cluster/member/list"], |call| boxed(call.unary(cluster::list))).for_operators().for_rescue().repeatable(),
-    endpoint("/etcdserverpb.Cluster/MemberAdd", &["cluster/member/add"], |call| boxed(call.unary(cluster::add))).via_leader(),
-    endpoint("/etcdserverpb.Cluster/MemberRemove", &["cluster/member/remove"], |call| boxed(call.unary(cluster::remove))).via_leader(),
-    endpoint("/etcdserverpb.Cluster/MemberUpdate", &["cluster/member/update"], |call| boxed(call.unary(cluster::update))).via_leader(),
-    endpoint("/etcdserverpb.Cluster/MemberPromote", &["cluster/member/promote"], |call| boxed(call.unary(cluster::promote))).via_leader(),
-    endpoint("/etcdserverpb.Maintenance/Status", &["maintenance/status"], |call| boxed(call.unary(maintenance::status))).for_operators().for_rescue().repeatable(),
-    endpoint("/etcdserverpb.Maintenance/Alarm", &["maintenance/alarm"], |call| boxed(call.unary(maintenance::alarm))).for_operators().for_rescue().repeatable(),
-    endpoint("/etcdserverpb.Maintenance/Defragment", &["maintenance/defragment"], |call| boxed(call.unary(maintenance::defragment))).for_operators().for_rescue(),
-    endpoint("/etcdserverpb.Maintenance/Hash", &["maintenance/hash"], |call| boxed(call.unary(maintenance::hash))).for_rescue().repeatable(),
-    endpoint("/etcdserverpb.Maintenance/HashKV", &["maintenance/hashkv"], |call| boxed(call.unary(maintenance::hash_kv))).for_rescue().repeatable(),
-    endpoint("/etcdserverpb.Maintenance/Snapshot", &["maintenance/snapshot"], |call| immediate(call.even_if_removed().stream(false, snapshot::stream))).server_stream().for_rescue(),
-    endpoint("/etcdserverpb.Maintenance/MoveLeader", &["maintenance/transfer-leadership"], |call| boxed(call.unary(maintenance::move_leader))).via_leader(),
-    endpoint("/etcdserverpb.Maintenance/Downgrade", &["maintenance/downgrade"], |call| boxed(call.unary(maintenance::downgrade))).for_rescue(),
-    endpoint("/etcdserverpb.Auth/AuthStatus", &["auth/status"], |call| boxed(call.unary(auth::status))).for_operators().via_leader(),
-    endpoint("/etcdserverpb.Auth/AuthEnable", &["auth/enable"], |call| boxed(call.unary(auth::enable))).via_leader(),
-    endpoint("/etcdserverpb.Auth/AuthDisable", &["auth/disable"], |call| boxed(call.unary(auth::disable))).via_leader(),
-    endpoint("/etcdserverpb.Auth/Authenticate", &["auth/authenticate"], |call| boxed(call.login(auth::authenticate))).without_login().for_operators().for_rescue(),
-    endpoint("/etcdserverpb.Auth/UserAdd", &["auth/user/add"], |call| boxed(call.unary(auth::add_user))).via_leader(),
-    endpoint("/etcdserverpb.Auth/UserGet", &["auth/user/get"], |call| boxed(call.unary(auth::user))).via_leader(),
-    endpoint("/etcdserverpb.Auth/UserList", &["auth/user/list"], |call| boxed(call.unary(auth::users))).via_leader(),
-    endpoint("/etcdserverpb.Auth/UserDelete", &["auth/user/delete"], |call| boxed(call.unary(auth::remove_user))).via_leader(),
-    endpoint("/etcdserverpb.Auth/UserChangePassword", &["auth/user/changepw"], |call| boxed(call.unary(auth::change_password))).via_leader(),
-    endpoint("/etcdserverpb.Auth/UserGrantRole", &["auth/user/grant"], |call| boxed(call.unary(auth::grant_role))).via_leader(),
-    endpoint("/etcdserverpb.Auth/UserRevokeRole", &["auth/user/revoke"], |call| boxed(call.unary(auth::revoke_role))).via_leader(),
-    endpoint("/etcdserverpb.Auth/RoleAdd", &["auth/role/add"], |call| boxed(call.unary(auth::add_role))).via_leader(),
-    endpoint("/etcdserverpb.Auth/RoleGet", &["auth/role/get"], |call| boxed(call.unary(auth::role))).via_leader(),
-    endpoint("/etcdserverpb.Auth/RoleList", &["auth/role/list"], |call| boxed(call.unary(auth::roles))).via_leader(),
-    endpoint("/etcdserverpb.Auth/RoleDelete", &["auth/role/delete"], |call| boxed(call.unary(auth::remove_role))).via_leader(),
-    endpoint("/etcdserverpb.Auth/RoleGrantPermission", &["auth/role/grant"], |call| boxed(call.unary(auth::grant_permission))).via_leader(),
-    endpoint("/etcdserverpb.Auth/RoleRevokePermission", &["auth/role/revoke"], |call| boxed(call.unary(auth::revoke_permission))).via_leader(),
+    endpoint("/etcdserverpb.Cluster/MemberList", &["cluster/member/list"], |call| boxed(call.unary(cluster::list))).for_operators(),
+    endpoint("/etcdserverpb.Cluster/MemberAdd", &["cluster/member/add"], |call| boxed(call.unary(cluster::add))),
+    endpoint("/etcdserverpb.Cluster/MemberRemove", &["cluster/member/remove"], |call| boxed(call.unary(cluster::remove))),
+    endpoint("/etcdserverpb.Cluster/MemberUpdate", &["cluster/member/update"], |call| boxed(call.unary(cluster::update))),
+    endpoint("/etcdserverpb.Cluster/MemberPromote", &["cluster/member/promote"], |call| boxed(call.unary(cluster::promote))),
+    endpoint("/etcdserverpb.Maintenance/Status", &["maintenance/status"], |call| boxed(call.unary(maintenance::status))).for_operators(),
+    endpoint("/etcdserverpb.Maintenance/Alarm", &["maintenance/alarm"], |call| boxed(call.unary(maintenance::alarm))).for_operators(),
+    endpoint("/etcdserverpb.Maintenance/Defragment", &["maintenance/defragment"], |call| boxed(call.unary(maintenance::defragment))).for_operators(),
+    endpoint("/etcdserverpb.Maintenance/Hash", &["maintenance/hash"], |call| boxed(call.unary(maintenance::hash))),
+    endpoint("/etcdserverpb.Maintenance/HashKV", &["maintenance/hashkv"], |call| boxed(call.unary(maintenance::hash_kv))),
+    endpoint("/etcdserverpb.Maintenance/Snapshot", &["maintenance/snapshot"], |call| immediate(call.stream(false, snapshot::stream))).server_stream(),
+    endpoint("/etcdserverpb.Maintenance/MoveLeader", &["maintenance/transfer-leadership"], |call| boxed(call.unary(maintenance::move_leader))),
+    endpoint("/etcdserverpb.Maintenance/Downgrade", &["maintenance/downgrade"], |call| boxed(call.unary(maintenance::downgrade))),
+    endpoint("/etcdserverpb.Auth/AuthStatus", &["auth/status"], |call| boxed(call.unary(auth::status))).for_operators(),
+    endpoint("/etcdserverpb.Auth/AuthEnable", &["auth/enable"], |call| boxed(call.unary(auth::enable))),
+    endpoint("/etcdserverpb.Auth/AuthDisable", &["auth/disable"], |call| boxed(call.unary(auth::disable))),
+    endpoint("/etcdserverpb.Auth/Authenticate", &["auth/authenticate"], |call| boxed(call.login(auth::authenticate))).without_login().for_operators(),
+    endpoint("/etcdserverpb.Auth/UserAdd", &["auth/user/add"], |call| boxed(call.unary(auth::add_user))),
+    endpoint("/etcdserverpb.Auth/UserGet", &["auth/user/get"], |call| boxed(call.unary(auth::user))),
+    endpoint("/etcdserverpb.Auth/UserList", &["auth/user/list"], |call| boxed(call.unary(auth::users))),
+    endpoint("/etcdserverpb.Auth/UserDelete", &["auth/user/delete"], |call| boxed(call.unary(auth::remove_user))),
+    endpoint("/etcdserverpb.Auth/UserChangePassword", &["auth/user/changepw"], |call| boxed(call.unary(auth::change_password))),
+    endpoint("/etcdserverpb.Auth/UserGrantRole", &["auth/user/grant"], |call| boxed(call.unary(auth::grant_role))),
+    endpoint("/etcdserverpb.Auth/UserRevokeRole", &["auth/user/revoke"], |call| boxed(call.unary(auth::revoke_role))),
+    endpoint("/etcdserverpb.Auth/RoleAdd", &["auth/role/add"], |call| boxed(call.unary(auth::add_role))),
+    endpoint("/etcdserverpb.Auth/RoleGet", &["auth/role/get"], |call| boxed(call.unary(auth::role))),
+    endpoint("/etcdserverpb.Auth/RoleList", &["auth/role/list"], |call| boxed(call.unary(auth::roles))),
+    endpoint("/etcdserverpb.Auth/RoleDelete", &["auth/role/delete"], |call| boxed(call.unary(auth::remove_role))),
+    endpoint("/etcdserverpb.Auth/RoleGrantPermission", &["auth/role/grant"], |call| boxed(call.unary(auth::grant_permission))),
+    endpoint("/etcdserverpb.Auth/RoleRevokePermission", &["auth/role/revoke"], |call| boxed(call.unary(auth::revoke_permission))),
     endpoint("/v3lockpb.Lock/Lock", &["lock/lock"], |call| boxed(call.unary(lock::lock))).may_wait(),
     endpoint("/v3lockpb.Lock/Unlock", &["lock/unlock"], |call| boxed(call.unary(lock::unlock))),
     endpoint("/v3electionpb.Election/Campaign", &["election/campaign"], |call| boxed(call.unary(lock::campaign))).may_wait(),
@@ -64,8 +64,8 @@ static CALLS: &[Endpoint] = &[
     endpoint("/v3electionpb.Election/Observe", &["election/observe"], |call| immediate(call.stream(true, lock::observe))).server_stream(),
     endpoint("/v3electionpb.Election/Resign", &["election/resign"], |call| boxed(call.unary(lock::resign))),
     grpc_only("/etcdserverpb.KV/RangeStream", |call| boxed(kv::range_stream(call))).server_stream(),
-    grpc_only("/grpc.health.v1.Health/Check", |call| boxed(call.unary(health::check))).without_login().for_rescue(),
-    grpc_only("/grpc.health.v1.Health/Watch", |call| immediate(call.stream(false, health::watch))).server_stream().without_login().for_rescue(),
+    grpc_only("/grpc.health.v1.Health/Check", |call| boxed(call.unary(health::check))).without_login(),
+    grpc_only("/grpc.health.v1.Health/Watch", |call| immediate(call.stream(false, health::watch))).server_stream().without_login(),
 ];
 
 const _: () = assert!(CALLS.len() <= GrpcCalls::MAX_METHODS);
@@ -79,22 +79,9 @@ pub(super) struct Endpoint {
     kind: &'static str,
     pub(super) needs_login: bool,
     is_for_operators: bool,
-    pub(super) requires: Requires,
-    /// Whether the Go client repeats the call after any `Unavailable`, so that a refusal can state its reason.
-    pub(super) is_repeatable: bool,
     /// The memory category that the call is charged to while it runs.
     memory_use: Use,
     pub(super) handler: fn(Exchange) -> Route,
-}
-
-/// What a call requires of a node that is not [serving](crate::service::Lifecycle).
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Requires {
-    /// Current keys, which such a node never has.
-    Keys,
-    /// A leader, which does the work. Such a call may be what repairs this node.
-    Leader,
-    Nothing,
 }
 
 const fn endpoint(
@@ -108,8 +95,6 @@ const fn endpoint(
         kind: "unary",
         needs_login: true,
         is_for_operators: false,
-        requires: Requires::Keys,
-        is_repeatable: false,
         memory_use: Use::Running,
         handler,
     }
@@ -154,18 +139,6 @@ pub(super) fn is_for_operators(path: &str) -> bool {
 impl Endpoint {
     const fn for_operators(self) -> Self {
         Self { is_for_operators: true, ..self }
-    }
-
-    const fn for_rescue(self) -> Self {
-        Self { requires: Requires::Nothing, ..self }
-    }
-
-    const fn via_leader(self) -> Self {
-        Self { requires: Requires::Leader, ..self }
-    }
-
-    const fn repeatable(self) -> Self {
-        Self { is_repeatable: true, ..self }
     }
 
     /// Marks a call that can wait indefinitely, and so must not block later requests on its connection.

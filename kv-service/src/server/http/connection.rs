@@ -19,10 +19,11 @@ use hyper_util::rt::TokioIo;
 use raft_net::connector::BoxStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::gate::Unanswered;
 use super::header_timer::HeaderTimer;
 use super::http2::{self, Resources};
+use super::routes;
 use super::websocket::Upgrade;
-use super::{routes, shedding};
 use crate::limits::MAX_HTTP_HEADER_BYTES;
 use crate::server::error::ConnectionError;
 use crate::server::rpc::Api;
@@ -45,13 +46,10 @@ pub(crate) async fn serve(
     mut stream: BoxStream,
     mut first_bytes: BytesMut,
     version: Version,
-    mut api: Api,
+    api: Api,
     is_crowded: Arc<AtomicBool>,
 ) -> Result<(), ConnectionError> {
-    if version == Version::Http2 {
-        api.is_delayed_channel =
-            Box::pin(shedding::delay_channel(&api, &mut stream, &mut first_bytes)).await?;
-    }
+    Box::pin(Unanswered { stream: &mut stream, bytes: &mut first_bytes, version }.admit(&api)).await?;
     let mut stopping = api.stopping.clone();
     let service = Arc::clone(&api.service);
     let closing = async {

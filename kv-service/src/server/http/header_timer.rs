@@ -13,7 +13,7 @@ use std::time::Duration;
 use hyper::rt::{Sleep, Timer};
 use tokio::time::{Instant, sleep};
 
-use crate::limits::shedding::HTTP_HEADER_TIMEOUT;
+use crate::limits::connections::HTTP_HEADER_TIMEOUT;
 
 /// The timer of one connection. hyper's HTTP/1 server uses it only for the header timeout.
 #[derive(Clone)]

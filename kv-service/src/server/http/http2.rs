@@ -41,38 +41,9 @@ use frames::Violation;
 pub(crate) use session::Resources;
 use session::Session;
 
-/// Reads a connection up to its first request, and returns the method. A health probe sends its request immediately,
-/// whereas a gRPC channel first waits for the server's `SETTINGS`. Cancel-safe: all bytes that were read are in `bytes`.
-pub(crate) async fn await_request(stream: &mut BoxStream, bytes: &mut BytesMut) -> io::Result<Method> {
-    const MAX_BYTES: usize = 32 << 10;
-    loop {
-        if let Some(method) = first_method(bytes) {
-            return Ok(method);
-        }
-        if bytes.len() > MAX_BYTES {
-            return Err(io::ErrorKind::InvalidData.into());
-        }
-        read_more(stream, bytes).await?;
-    }
-}
-
-/// Appends the connection's next bytes to `bytes`. The end of the connection is an error.
-pub(crate) async fn read_more(stream: &mut BoxStream, bytes: &mut BytesMut) -> io::Result<()> {
-    match stream.read_buf(bytes).await? {
-        0 => Err(io::ErrorKind::UnexpectedEof.into()),
-        _ => Ok(()),
-    }
-}
-
-/// Whether the `bytes` that a connection starts with change no setting.
-pub(super) fn has_default_settings(bytes: &[u8]) -> bool {
-    let mut rest = bytes.get(frames::PREFACE.len()..).unwrap_or_default();
-    !matches!(frames::Frame::split(&mut rest), Ok(Some(settings)) if !settings.payload.is_empty())
-}
-
 /// The method of the first request in the `bytes` that a connection starts with, or `None` if it has not arrived yet.
 /// Headers that are invalid or span several frames count as a POST.
-fn first_method(bytes: &[u8]) -> Option<Method> {
+pub(super) fn first_method(bytes: &[u8]) -> Option<Method> {
     let mut rest = bytes.get(frames::PREFACE.len()..)?;
     loop {
         let frame = frames::Frame::split(&mut rest).ok()??;

@@ -15,15 +15,16 @@ use tokio::time::Instant;
 use super::calls::{
     Endpoint, Route, WATCH, boxed, immediate, is_for_operators, strip_json_prefix, unknown_method,
 };
-use super::{Version, health, pages, shedding, websocket};
+use super::{Version, gate, health, pages, websocket};
 use crate::server::etcd::{lock, watch};
 use crate::server::rpc::body::Incoming;
 use crate::server::rpc::exchange::Exchange;
 use crate::server::rpc::framing::{Encoding, is_websocket};
 use crate::server::rpc::responses::{Outgoing, text};
-use crate::server::rpc::retries::{is_go_client, resumable};
+use crate::server::rpc::retries::Retries;
 use crate::server::rpc::status::Status;
 use crate::server::rpc::{Api, Scope, errors, login};
+use crate::service::Lifecycle;
 
 /// Handles an HTTP request.
 pub(super) fn handle(
@@ -99,33 +100,11 @@ fn select_route(api: Arc<Api>, request: Request<Incoming>) -> Route {
         {
             not_found()
         }
-        _ if shedding::may_shed(&api.service.health().current())
-            && request.method() == Method::POST
-            && let Some(endpoint) = Endpoint::by_path(path) =>
-        {
-            boxed(shedding::handle(api, endpoint, encoding(is_json), request, route_before_serving))
+        _ if api.service.lifecycle() != Lifecycle::Serving => {
+            boxed(gate::hold_call(api, encoding(is_json), request, route_rpc))
         }
         _ => route_rpc(api, request),
     }
-}
-
-/// Like [`route_rpc`], on a node that may not know yet whether authentication is enabled.
-fn route_before_serving(api: Arc<Api>, request: Request<Incoming>) -> Route {
-    // A login does its own waiting, and the Go client sends its previous token with it.
-    let needs_login = Endpoint::by_path(request.uri().path()).is_some_and(|endpoint| endpoint.needs_login);
-    if !needs_login || !api.must_await_auth_state(request.headers()) {
-        return route_rpc(api, request);
-    }
-    boxed(async move {
-        match api.service.confirmed_access().await {
-            Err(refusal) if login::token(request.headers()).is_some() => {
-                reject(&request, &resumable(errors::refused(&refusal))).run().await
-            }
-            // A request without a token proceeds even if no leader has confirmed the authentication state, so that a
-            // client with a certificate keeps at least anonymous access.
-            _ => route_rpc(api, request).run().await,
-        }
-    })
 }
 
 const fn encoding(is_json: bool) -> Encoding {
@@ -147,16 +126,32 @@ fn v2_unsupported() -> Response<Outgoing> {
     response
 }
 
-/// Refuses a gRPC watch whose token is invalid.
-fn refuse_watch(api: Arc<Api>, request: Request<Incoming>) -> Route {
-    // The Go client never resumes a cancelled watch. It has just logged in, perhaps at a member that is behind or ahead of
-    // this one, and does so again if the stream fails. Only a token that it was configured with can have expired.
-    if is_go_client(request.headers()) && !api.can_verify_token(request.headers()) {
-        return reject(&request, &errors::login_ended());
+/// Handles a call whose token this node rejects. Another member may have issued the token from entries that this node has
+/// not applied yet, so the rejection is final only after a catch-up.
+async fn retry_token(api: Arc<Api>, encoding: Encoding, request: Request<Incoming>) -> Response<Outgoing> {
+    let is_certain = api.can_verify_token(request.headers()) || api.service.catch_up_briefly().await.is_ok();
+    let path = request.uri().path();
+    let status = match Arc::clone(&api).authenticate(true, None, request.headers()) {
+        Ok(api) => return dispatch(api, encoding, Endpoint::by_path(path), request).run().await,
+        Err(status) => status,
+    };
+    if path != WATCH {
+        return reject_login(encoding, path, status);
+    }
+    // The Go client never resumes a cancelled watch, but logs in again if the stream fails.
+    if !is_certain && Retries::of(encoding, request.headers()) == Retries::ReadsAndWrites {
+        return encoding.error_response(&errors::login_ended());
     }
     let api =
         api.authenticate(false, None, request.headers()).expect("cannot fail when no login is required");
-    immediate(Exchange::new(api, Encoding::Grpc, request).stream(false, watch::refuse_token))
+    Exchange::new(api, encoding, request).stream(false, watch::refuse_token)
+}
+
+fn reject_login(encoding: Encoding, path: &str, status: Status) -> Response<Outgoing> {
+    match lock::is_lock_or_election_path(path) {
+        true => encoding.error_response(&lock::with_etcd_code(status)),
+        false => encoding.error_response(&status),
+    }
 }
 
 /// Authenticates an RPC and selects its handler. Rejects the RPC if the client must log in first.
@@ -177,30 +172,28 @@ fn route_rpc(api: Arc<Api>, request: Request<Incoming>) -> Route {
         return immediate(websocket::accept(api, endpoint, request));
     }
     let grpc_path = (encoding == Encoding::Grpc).then_some(path);
-    let client = Arc::clone(&api.client);
-    let anonymous = (path == WATCH).then(|| Arc::clone(&api));
-    let authenticated =
-        api.authenticate(endpoint.is_none_or(|endpoint| endpoint.needs_login), grpc_path, request.headers());
-    client.count_calls(authenticated.as_ref().map_or(UserId::NONE, |api| api.user), 1, Instant::now());
-    let api = match authenticated {
-        Ok(api) => api,
-        Err(status)
-            if let Some(api) = anonymous
-                && status == errors::invalid_token() =>
-        {
-            return refuse_watch(api, request);
-        }
-        Err(status) if lock::is_lock_or_election_path(path) => {
-            return immediate(encoding.error_response(&lock::with_etcd_code(status)));
-        }
-        Err(status) => return immediate(encoding.error_response(&status)),
-    };
+    let needs_login = endpoint.is_none_or(|endpoint| endpoint.needs_login);
+    let authenticated = Arc::clone(&api).authenticate(needs_login, grpc_path, request.headers());
+    api.client.count_calls(authenticated.as_ref().map_or(UserId::NONE, |api| api.user), 1, Instant::now());
+    match authenticated {
+        Ok(api) => dispatch(api, encoding, endpoint, request),
+        Err(status) if status == errors::invalid_token() => boxed(retry_token(api, encoding, request)),
+        Err(status) => immediate(reject_login(encoding, path, status)),
+    }
+}
+
+fn dispatch(
+    api: Arc<Api>,
+    encoding: Encoding,
+    endpoint: Option<&Endpoint>,
+    request: Request<Incoming>,
+) -> Route {
     match (encoding, endpoint) {
         (Encoding::Json, _) if request.method() != Method::POST => {
             immediate(text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"))
         }
         (_, Some(endpoint)) => (endpoint.handler)(Exchange::new(api, encoding, request)),
         (Encoding::Json, None) => not_found(),
-        (Encoding::Grpc, None) => unknown_method(encoding, path),
+        (Encoding::Grpc, None) => unknown_method(encoding, request.uri().path()),
     }
 }

@@ -10,10 +10,9 @@ use kv_client::command::{
 };
 use kv_client::etcd::etcdserverpb::ResponseHeader;
 use kv_client::protocol::{Answer, Body, Consistency, Reason, Refusal};
-use raft_core::types::LogIndex;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::retries::{Retries, not_started};
+use super::retries::{Refused, Retries};
 use super::status::{Code, Status};
 use super::{Api, errors};
 use crate::limits::{INITIAL_MEMORY_BACKOFF, MAX_INLINE_RESPONSE_BYTES, MAX_RETRY_BACKOFF};
@@ -86,9 +85,6 @@ impl Call {
         let caller = Caller { forwards: true, no_revision_wait: true, ..caller };
         let is_local_read = caller.is_serializable
             || matches!(body, Body::Read { consistency: Consistency::Serializable, .. });
-        if is_local_read && api.service.lifecycle() != Lifecycle::Serving {
-            Box::pin(self.wait_for_local_state(caller.user)).await?;
-        }
         let build_request = |share, began| {
             let context = RequestContext { started_at: began, deadline, caller, share };
             let wide = api.service.parts().request_limits.wide();
@@ -103,7 +99,14 @@ impl Call {
                 let trace = Trace::for_first_attempt(&api.client, &request);
                 (request.is_change(), submit(request, trace))
             })?;
-        let mut answered = answered.await;
+        let may_await_entries = !is_write && !is_local_read;
+        let mut answered = tokio::select! {
+            biased;
+            answered = answered => answered,
+            _ = api.service.health().wait_for(Condition::cannot_apply), if may_await_entries => {
+                api.service.refused(Refusal::NotApplied(Reason::NothingApplied))
+            }
+        };
         // Watches are retried by their callers, so that a long poll does not hold a retry permit.
         if !matches!(body, Body::Watch(_)) && answered.must_retry() {
             let _request_memory = api.client.memory.charge(Use::Running, bytes);
@@ -123,19 +126,14 @@ impl Call {
         if answered.data.len() > MAX_INLINE_RESPONSE_BYTES {
             leave_consensus_thread().await;
         }
-        self.convert_response(answered)
-    }
-
-    /// Holds back a local read until a joining node has caught up. Reads by the node itself serve no keys, and need only
-    /// some state.
-    async fn wait_for_local_state(&self, user: UserId) -> Result<(), Status> {
-        let service = &self.api.service;
-        let is_internal = user == UserId::CLUSTER;
-        if self.is_probe || is_internal && service.parts().node.applied_index() > LogIndex::ZERO {
-            return Ok(());
+        let call =
+            if is_write || matches!(body, Body::Write { .. }) { Refused::Write } else { Refused::Read };
+        let served = self.convert_response(answered, call)?;
+        if is_write {
+            // The call has had an effect, so the client must not repeat it if a later step fails.
+            self.retries = self.retries.min(Retries::Reads);
         }
-        service.wait_while_joining(self.deadline, |now| now.lacks_quorum).await;
-        if is_internal { Ok(()) } else { self.api.check_serving() }
+        Ok(served)
     }
 
     /// Waits out an election, and paces the retries of a call that `began` then. Returns whether there is a leader.
@@ -147,9 +145,7 @@ impl Call {
         if service.wait_for_leader(self.deadline).await {
             return true;
         }
-        let start =
-            if self.retries == Retries::ReadsAndWrites { self.api.go_pacing_start(began) } else { began };
-        let paced_until = self.retries.earliest_refusal(start, self.expires).min(self.deadline);
+        let paced_until = self.retries.earliest_refusal(began, self.expires).min(self.deadline);
         service.parts().forwarder.wait_for_leader(paced_until).await.is_some()
     }
 
@@ -160,7 +156,7 @@ impl Call {
             && !self.api.service.has_leader()
             && !Box::pin(self.wait_for_leader(Instant::now())).await
         {
-            return Err(not_started());
+            return Err(self.api.refusal(self.retries, Refused::Write, errors::no_leader()));
         }
         Ok(())
     }
@@ -282,17 +278,7 @@ impl Call {
             (Bytes::from(bytes), is_read_only || may_paginate(transaction));
         let Served { answer, data, header } = loop {
             let options = Caller { wants_whole_results, is_serializable, ..Caller::default() };
-            let served = match self.apply_encoded(bytes.clone(), options).await {
-                // The Go client takes every transaction for a write.
-                Err(status)
-                    if is_read_only
-                        && self.retries == Retries::ReadsAndWrites
-                        && status == errors::no_leader() =>
-                {
-                    return Err(not_started());
-                }
-                result => result?,
-            };
+            let served = self.apply_encoded(bytes.clone(), options).await?;
             // A write that was rejected for oversized results has changed nothing, so it is safe to retry with
             // `wants_whole_results`, which raises the size limit.
             if wants_whole_results || !matches!(served.answer, Outcome::CopiesTooMuch { .. }) {
@@ -317,11 +303,14 @@ impl Call {
         }
     }
 
-    fn convert_response(&self, answered: ServiceResponse) -> Result<Served, Status> {
+    fn convert_response(&self, answered: ServiceResponse, call: Refused) -> Result<Served, Status> {
         let header = self.api.header(answered.revision, answered.term);
-        let answer = answered.result.map_err(|refusal| match self.api.check_serving() {
-            Err(reason) if refusal == Refusal::NotApplied(Reason::NothingApplied) => reason,
-            _ => self.api.refused(&refusal),
+        let answer = answered.result.map_err(|refusal| {
+            let reason = match self.api.check_serving() {
+                Err(reason) if refusal == Refusal::NotApplied(Reason::NothingApplied) => reason,
+                _ => self.api.refused(&refusal),
+            };
+            if refusal.may_be_applied() { reason } else { self.api.refusal(self.retries, call, reason) }
         })?;
         Ok(Served { answer, data: answered.data, header })
     }
@@ -334,15 +323,13 @@ impl Served<TransactionResult> {
     }
 }
 
-/// What a long-lived call requires of the node. Every such call also ends if the node shuts down.
+/// What a long-lived call requires of the node. Every such call also ends if the node shuts down or stops serving.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Needs {
     /// The client has asked for a node with a leader.
     pub(crate) leader: bool,
     /// The call streams changes. If `leader` is also set, the call ends when the node cannot apply entries.
     pub(crate) changes: bool,
-    /// The call ends if the node is removed.
-    pub(crate) membership: bool,
 }
 
 impl Api {
@@ -357,10 +344,16 @@ impl Api {
             Lifecycle::Joining => errors::not_caught_up(),
             Lifecycle::Removed => errors::removed(),
             Lifecycle::Diverged => errors::diverged(),
+            Lifecycle::DiskFull => errors::disk_full(),
             Lifecycle::OutOfMemory => {
                 Status::new(Code::Unavailable, service.parts().memory.shortage_message())
             }
         })
+    }
+
+    /// See [`Retries::refusal`].
+    pub(super) fn refusal(&self, retries: Retries, call: Refused, reason: Status) -> Status {
+        retries.refusal(call, reason, self.service.lifecycle() == Lifecycle::Serving)
     }
 
     /// Runs `call` until it completes or the node can no longer serve it, in which case the error makes the client fail
@@ -370,10 +363,9 @@ impl Api {
         needs: Needs,
         call: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
-        let cannot_serve = |state: &Condition| match state.lifecycle() {
-            Lifecycle::Removed => needs.membership,
-            Lifecycle::Diverged | Lifecycle::OutOfMemory if needs.changes => true,
-            _ => needs.leader && (state.has_lost_leader || needs.changes && state.is_stuck),
+        let cannot_serve = |state: &Condition| {
+            let misses_leader = state.has_lost_leader || needs.changes && state.is_stuck;
+            state.lifecycle() != Lifecycle::Serving || needs.leader && misses_leader
         };
         let mut stopping = self.stopping.clone();
         tokio::select! {

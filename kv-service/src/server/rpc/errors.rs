@@ -25,7 +25,7 @@ pub(crate) fn no_leader() -> Status {
     Status::new(Code::Unavailable, "etcdserver: no leader")
 }
 
-/// The error for a read or a watch on a node that could serve older data than before its restart.
+/// The error on a node that could serve older data than before its restart.
 pub(super) fn not_caught_up() -> Status {
     let text = "the node has not caught up with a leader since it started, so its data may be stale: retry, or use \
         another node";
@@ -72,19 +72,16 @@ pub(crate) fn login_ended() -> Status {
     Status::new(Code::Unavailable, "the user must log in again")
 }
 
-/// The error for key-value requests to a diverged member, whose data differs from the majority's. `Unavailable` makes
-/// the client try another member.
+/// The error on a member whose data differs from the majority's.
 pub(super) fn diverged() -> Status {
-    Status::new(Code::Unavailable, DIVERGED)
+    let text = "this member's data differs from the majority's (alarm CORRUPT): use another member";
+    Status::new(Code::Unavailable, text)
 }
 
-/// The error for a backup request to a diverged member. The code is not `Unavailable`, because `etcdctl snapshot save`
-/// uses a single endpoint and would retry it forever.
-pub(crate) fn diverged_backup() -> Status {
-    Status::new(Code::FailedPrecondition, DIVERGED)
+pub(super) fn disk_full() -> Status {
+    let text = "this member's disk is full, so it cannot store its log: add space, or use another member";
+    Status::new(Code::Unavailable, text)
 }
-
-const DIVERGED: &str = "this member's data differs from the majority's (alarm CORRUPT): use another member";
 
 /// Whether a call that failed with `status` may succeed if retried on this node.
 pub(crate) fn is_temporary(status: &Status) -> bool {

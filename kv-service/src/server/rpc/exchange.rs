@@ -16,8 +16,8 @@ use super::body::Incoming;
 use super::call::{Call, Needs, with_deadline};
 use super::framing::Encoding;
 use super::requests::{Requests, decode};
-use super::responses::{Outgoing, ResponseSender, Stream, spawn_handler};
-use super::retries::{Retries, not_started, resumable};
+use super::responses::{CloseConnection, Outgoing, ResponseSender, Stream, spawn_handler};
+use super::retries::{Refused, Retries};
 use super::status::{Status, set_grpc_status};
 use super::{Api, errors, json};
 use crate::limits::STREAM_COST_BYTES;
@@ -30,8 +30,6 @@ pub(crate) struct Exchange {
     /// Whether the call must fail if the node has no leader. Clients request this with the header
     /// `hasleader`.
     needs_leader: bool,
-    /// Whether a stream ends if the node is removed.
-    needs_membership: bool,
     retries: Retries,
     /// The deadline for the node's work on this call, at most a minute after the call arrived. See [`Call::deadline`].
     deadline: Instant,
@@ -49,21 +47,7 @@ impl Exchange {
         let now = Instant::now();
         let (deadline, expires) =
             (now + cap_timeout(service, limit), limit.and_then(|limit| now.checked_add(limit)));
-        Self {
-            api,
-            encoding,
-            needs_leader,
-            needs_membership: true,
-            retries,
-            deadline,
-            expires,
-            body: request.into_body(),
-        }
-    }
-
-    /// Lets a stream go on at a removed node.
-    pub(crate) fn even_if_removed(self) -> Self {
-        Self { needs_membership: false, ..self }
+        Self { api, encoding, needs_leader, retries, deadline, expires, body: request.into_body() }
     }
 
     /// Serves a unary call: one request and one response.
@@ -95,7 +79,7 @@ impl Exchange {
     {
         self.needs_leader = false;
         let Self { encoding, retries, .. } = self;
-        let account = Arc::clone(&self.api.client.memory);
+        let api = Arc::clone(&self.api);
         let earliest_refusal = retries.earliest_refusal(Instant::now(), self.expires);
         let result = match self.read_single().await {
             Ok((call, request)) => handler(call, request).await,
@@ -104,11 +88,9 @@ impl Exchange {
         match result {
             Err(status) if errors::is_temporary(&status) => {
                 sleep_until(earliest_refusal).await;
-                let status =
-                    if retries == Retries::ReadsAndWrites { not_started() } else { resumable(status) };
-                encoding.error_response(&status)
+                encoding.error_response(&api.refusal(retries, Refused::Login, status))
             }
-            result => encoding.respond(&account, result),
+            result => encoding.respond(&api.client.memory, result),
         }
     }
 
@@ -156,7 +138,7 @@ impl Exchange {
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
         let requests = Requests::new(self.body, self.encoding, &self.api);
-        let needs = Needs { leader: self.needs_leader, changes, membership: self.needs_membership };
+        let needs = Needs { leader: self.needs_leader, changes };
         self.encoding.stream(&Arc::clone(&self.api.client.memory), |sender| {
             let handler = Box::pin(handler(Arc::clone(&self.api), requests, sender));
             let memory = self.api.client.memory.charge(Use::Open, size_of::<F>());
@@ -164,12 +146,8 @@ impl Exchange {
                 let _until_done = memory;
                 let serving = self.api.while_serving(needs, with_deadline(self.expires, handler));
                 let result = self.api.while_logged_in(serving).await.ok_or_else(errors::login_ended)?;
-                result.map_err(|status| match status {
-                    _ if status == errors::too_many_requests() => errors::busy(),
-                    _ if needs.leader && status == errors::no_leader() => status,
-                    _ if self.retries == Retries::ReadsAndWrites => resumable(status),
-                    _ => status,
-                })
+                let call = Refused::Stream { needs_leader: needs.leader };
+                result.map_err(|reason| self.api.refusal(self.retries, call, reason))
             })
         })
     }
@@ -221,7 +199,7 @@ impl Encoding {
     }
 
     pub(crate) fn error_response(self, status: &Status) -> Response<Outgoing> {
-        match self {
+        let mut response = match self {
             Self::Grpc => {
                 let mut response = self.response(Outgoing::Text(Bytes::new()));
                 set_grpc_status(response.headers_mut(), Err(status));
@@ -232,7 +210,11 @@ impl Encoding {
                 *response.status_mut() = status.http();
                 response
             }
+        };
+        if status.closes_connection {
+            response.extensions_mut().insert(CloseConnection);
         }
+        response
     }
 
     /// Creates a streaming HTTP response whose messages are produced by `handler`.
@@ -268,7 +250,7 @@ impl Encoding {
 }
 
 /// Whether the client wants the call to fail if the node has no leader.
-pub(crate) fn requires_leader(encoding: Encoding, headers: &HeaderMap) -> bool {
+fn requires_leader(encoding: Encoding, headers: &HeaderMap) -> bool {
     let is_set = |name: &str| headers.get(name).is_some_and(|value| value == "true");
     is_set("hasleader") || encoding == Encoding::Json && is_set("grpc-metadata-hasleader")
 }

@@ -63,11 +63,6 @@ impl Api {
         token(headers).is_some_and(|token| user_of(&self.service.access(), token_text(token)).is_some())
     }
 
-    /// Whether a request carries credentials that this node cannot verify yet, because it has only just started.
-    pub(crate) fn must_await_auth_state(&self, headers: &HeaderMap) -> bool {
-        !self.service.knows_auth_state() && (token(headers).is_some() || self.certificate_user().is_some())
-    }
-
     /// The user name from the client certificate, used for requests without a token.
     pub(crate) fn certificate_user(&self) -> Option<&str> {
         self.policy.certificate_user(&self.connection)

@@ -1,17 +1,11 @@
-//! Which clients the port admits: allowed hosts, CORS origins, certificate users, token expiry and shed clients.
-
-use std::collections::HashMap;
-use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
+//! Which clients the port admits: allowed hosts, CORS origins, certificate users and token expiry.
 
 use hyper::header::{HOST, HeaderMap, HeaderValue, ORIGIN};
 use kv_client::browsing::TOOL_HEADER;
 use raft_net::connector::Access;
-use tokio::time::Instant;
 
 use super::tokens::Tokens;
 use crate::config::PolicyConfig;
-use crate::limits::shedding::{MAX_SHED_ADDRESSES, SHED_ADDRESS_TIME};
 
 const WILDCARD: &str = "*";
 
@@ -19,33 +13,12 @@ const WILDCARD: &str = "*";
 pub(crate) struct Policy {
     pub(crate) config: PolicyConfig,
     pub(crate) tokens: Tokens,
-    pub(crate) shed_clients: ShedClients,
-}
-
-/// When the node last sent a client away, by its address. `None` stands for Unix sockets. A panic never leaves the map
-/// invalid, so a poisoned lock is safe to use.
-#[derive(Default)]
-pub(crate) struct ShedClients(Mutex<HashMap<Option<IpAddr>, Instant>>);
-
-impl ShedClients {
-    pub(crate) fn add(&self, source: Option<IpAddr>) {
-        let mut sources = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if sources.len() >= MAX_SHED_ADDRESSES {
-            sources.clear();
-        }
-        sources.insert(source, Instant::now());
-    }
-
-    pub(crate) fn contains(&self, source: Option<IpAddr>) -> bool {
-        let sources = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        sources.get(&source).is_some_and(|shed_at| shed_at.elapsed() < SHED_ADDRESS_TIME)
-    }
 }
 
 impl Policy {
     pub(crate) fn new(config: PolicyConfig) -> Self {
         let tokens = Tokens::new(config.token_ttl, config.token_ttl_from_login);
-        Self { config, tokens, shed_clients: ShedClients::default() }
+        Self { config, tokens }
     }
 
     /// The client certificate's common name, if certificate authentication is enabled.

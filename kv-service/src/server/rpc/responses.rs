@@ -37,11 +37,7 @@ pub(crate) enum Outgoing {
 
 /// An extension of a response that closes the connection, once its other calls have ended.
 #[derive(Clone, Copy)]
-pub(crate) enum CloseConnection {
-    AfterResponse,
-    /// Instead of the response, an HTTP/2 client learns that the node has not processed the call. `[RFC 9113 §8.7]`
-    Unprocessed,
-}
+pub(crate) struct CloseConnection;
 
 /// A handler failed with this status code after sending part of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

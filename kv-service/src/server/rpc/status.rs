@@ -33,6 +33,8 @@ pub(crate) enum Code {
 pub(crate) struct Status {
     pub(crate) code: Code,
     pub(crate) text: Cow<'static, str>,
+    /// Whether the connection closes after this error, once its other calls have ended.
+    pub(crate) closes_connection: bool,
 }
 
 impl Status {
@@ -41,7 +43,7 @@ impl Status {
         if text.len() > MAX_ERROR_TEXT_BYTES {
             text = format!("{}…", &text[..text.floor_char_boundary(MAX_ERROR_TEXT_BYTES)]).into();
         }
-        Self { code, text }
+        Self { code, text, closes_connection: false }
     }
 
     /// Returns the equivalent HTTP status, for JSON clients.

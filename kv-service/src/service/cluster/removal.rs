@@ -1,12 +1,12 @@
 //! Checks whether this node is a member of its cluster, and reports the result to the operator.
 //!
-//! A node can detect its removal in two ways. If the node was running during the removal, it sees its configuration
-//! stop listing it, and no leader contacts it. Otherwise the node requests the leader's status, and learns of its
-//! removal from a committed member list without it. The vote requests of a removed node get no responses, and disturb
-//! no other node. `[Ongaro §9.6]`
+//! A node can detect its removal in two ways. If the node was running during the removal, it sees a committed configuration
+//! that no longer lists it. Otherwise the node requests the leader's status, and learns of its removal from a committed
+//! member list without it. The vote requests of a removed node get no responses, and disturb no other node. `[Ongaro §9.6]`
 //!
-//! Invariant (removal on proof): no other member list proves a removal, on which operators and scripts delete data. A
-//! node that is joining has no list, a placeholder, or a list from before it or other members were added.
+//! Invariant (removal on proof): no other member list proves a removal, on which the client port closes, and
+//! operators and scripts delete data. A node that is joining has no list, a placeholder, or a list from before it or other
+//! members were added.
 //!
 //! A removed node can be added again. Hearing from a leader does not prove that, because a new leader also contacts
 //! removed members until it knows that their removal is committed. So the node counts as a member again only if a
@@ -35,8 +35,7 @@ use crate::store::Store;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 enum Removal {
     #[error(
-        "this node is not a member of its cluster: it is missing from the newest member list that it has, and no \
-         leader is contacting it"
+        "this node is not a member of its cluster: it is missing from the newest member list that it has"
     )]
     Unlisted,
     #[error(
@@ -82,10 +81,12 @@ pub(crate) async fn run(
         let current = detector.check(&observation, removal.clone()).await;
         if current != removal {
             let profile = &detector.service.parts.profile;
-            let remedy = profile.remedies().add_again;
-            let text = current
-                .as_ref()
-                .map(|why| format!("{why}. This node does not vote or serve reads. Stop it, or {remedy}"));
+            let remedy = (profile.remedies().add_again)(detector.service.local());
+            let text = current.as_ref().map(|why| {
+                format!(
+                    "{why}. This node does not vote, and has closed its client port. Stop it, or {remedy}"
+                )
+            });
             match &text {
                 // The start script of Bitnami's image waits for the words in parentheses.
                 Some(text)
@@ -145,7 +146,12 @@ impl Detector {
         let local_id = self.service.local().node_id;
         let is_listed = configuration.is_some_and(|members| members.member(local_id).is_some());
         self.evidence.was_listed |= is_listed;
+        let is_dropped = !is_listed && observation.configuration_committed;
+        // A node that has not caught up may be replaying a removal that was undone. A leader first hands over.
+        let is_current =
+            self.service.health().current().has_caught_up && observation.role != RoleName::Leader;
         match (has_leader_contact, is_listed, &previous) {
+            (true, _, None) if is_current => return self.evidence.weigh_own_list(is_dropped),
             (true, _, None) | (true, true, Some(Removal::Unlisted)) => return None,
             // A leader is in contact, but the configuration does not list this node. Either the node is still
             // removed, or the entry that adds it again has not arrived. So the result stays the same.
@@ -159,7 +165,7 @@ impl Detector {
             Some(Verdict::Removal(removal)) if names_leader => Some(removal),
             Some(Verdict::Removal(_)) => Some(Removal::Unlisted),
             Some(Verdict::Member) if has_leader_contact => None,
-            Some(Verdict::Member) | None => previous.or(self.evidence.weigh_own_list(is_listed)),
+            Some(Verdict::Member) | None => previous.or(self.evidence.weigh_own_list(is_dropped)),
         }
     }
 
@@ -219,8 +225,9 @@ struct Evidence {
 }
 
 impl Evidence {
-    fn weigh_own_list(&self, is_listed: bool) -> Option<Removal> {
-        (self.was_listed && !is_listed).then_some(Removal::Unlisted)
+    /// `is_dropped` tells whether the node's own list is committed, and lacks the node.
+    fn weigh_own_list(&self, is_dropped: bool) -> Option<Removal> {
+        (self.was_listed && is_dropped).then_some(Removal::Unlisted)
     }
 
     /// Returns `None` for a follower's status, and for an uncommitted removal, which the next leader could undo.
@@ -279,13 +286,14 @@ mod tests {
     #[test]
     fn a_node_believes_its_own_list_only_if_that_has_dropped_it_and_no_leader_objects() {
         let mut evidence = Evidence::default();
-        assert_eq!(evidence.weigh_own_list(false), None);
+        assert_eq!(evidence.weigh_own_list(true), None);
         evidence.was_listed = true;
-        assert_eq!(evidence.weigh_own_list(false), Some(Removal::Unlisted));
+        assert_eq!(evidence.weigh_own_list(false), None);
+        assert_eq!(evidence.weigh_own_list(true), Some(Removal::Unlisted));
         let members = vec![MemberStatus { node_id: "1".to_owned(), ..MemberStatus::default() }];
         let leader = NodeStatus { role: Role::Leader, members, ..NodeStatus::default() };
         assert_eq!(evidence.weigh(&leader, "1"), Some(Verdict::Member));
-        assert_eq!(evidence.weigh_own_list(false), None);
+        assert_eq!(evidence.weigh_own_list(true), None);
     }
 
     #[test]

@@ -36,6 +36,8 @@ pub(crate) struct Condition {
     pub(in crate::service) is_unlisted: bool,
     /// The node has stopped applying entries, because the data does not fit in its memory.
     pub(in crate::service) lacks_memory: bool,
+    /// The node cannot store its log, although a majority can.
+    pub(in crate::service) is_disk_full: bool,
     /// The node's data differs from the majority's.
     pub(crate) has_diverged: bool,
     /// The last applied entry, if the entries after it have been pending for too long.

@@ -32,13 +32,6 @@ impl Service {
         self.has_leader()
     }
 
-    pub(crate) fn reaches_a_peer(&self) -> bool {
-        let links = self.parts.forwarder.calls.peers();
-        let configuration = self.observed.borrow().configuration.clone();
-        configuration
-            .is_some_and(|members| members.members().iter().any(|member| links.is_connected(member.id)))
-    }
-
     /// Keeps [`Condition::lacks_quorum`](crate::service::Condition::lacks_quorum) up to date. Returns when the node has stopped.
     pub(crate) async fn monitor_elections(&self) {
         let mut observed = self.observe();

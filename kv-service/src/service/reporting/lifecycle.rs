@@ -7,7 +7,7 @@
 
 use std::convert::Infallible;
 
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::sleep;
 
 use crate::limits::FAILED_STEP_BACKOFF;
 use crate::service::{Condition, Service};
@@ -24,6 +24,8 @@ pub(crate) enum Lifecycle {
     Diverged,
     /// The node has stopped applying entries, because the data does not fit in its memory.
     OutOfMemory,
+    /// The node cannot store its log, although a majority can.
+    DiskFull,
 }
 
 impl Condition {
@@ -34,6 +36,8 @@ impl Condition {
             Lifecycle::OutOfMemory
         } else if self.is_removed {
             Lifecycle::Removed
+        } else if self.is_disk_full {
+            Lifecycle::DiskFull
         } else if !self.has_caught_up {
             Lifecycle::Joining
         } else if self.is_unlisted {
@@ -42,17 +46,16 @@ impl Condition {
             Lifecycle::Serving
         }
     }
+
+    /// Whether a wait for new entries would last until an operator adds memory or disk space.
+    pub(crate) const fn cannot_apply(&self) -> bool {
+        self.lacks_memory || self.is_disk_full
+    }
 }
 
 impl Service {
     pub(crate) fn lifecycle(&self) -> Lifecycle {
         self.health().current().lifecycle()
-    }
-
-    /// Waits while the node is [`Lifecycle::Joining`], but only until the deadline or until `gives_up` holds.
-    pub(crate) async fn wait_while_joining(&self, deadline: Instant, gives_up: impl Fn(&Condition) -> bool) {
-        let is_over = |now: &Condition| now.lifecycle() != Lifecycle::Joining || gives_up(now);
-        _ = timeout_at(deadline, self.health().wait_for(is_over)).await;
     }
 
     /// Returns when the node next leaves [`Lifecycle::Serving`].
@@ -66,7 +69,7 @@ impl Service {
     pub(crate) async fn track_lifecycle(&self) {
         tokio::select! {
             biased;
-            ((), ()) = async { tokio::join!(self.track_member_list(), self.catch_up_once()) } => {}
+            _ = async { tokio::join!(self.track_member_list(), self.catch_up_once(), self.track_full_disk()) } => {}
             never = self.track_memory() => match never {},
         }
     }

@@ -81,7 +81,7 @@ impl Service {
     }
 
     /// Whether this node has applied enough entries since its start to know if authentication is enabled.
-    pub(crate) fn knows_auth_state(&self) -> bool {
+    fn knows_auth_state(&self) -> bool {
         self.health().current().has_caught_up || (self.access().is_enabled() && !self.state_is_lost())
     }
 
@@ -92,11 +92,17 @@ impl Service {
     /// There is no leader, or this node does not catch up within [`ACCESS_CATCH_UP_TIMEOUT`].
     pub(crate) async fn confirmed_access(&self) -> Result<Arc<Access>, Refusal> {
         if !self.knows_auth_state() {
-            let timed_out = |_elapsed| Refusal::NotApplied(Reason::DeadlinePassed);
-            let limit = self.parts.forwarder.extend_for_latency(ACCESS_CATCH_UP_TIMEOUT);
-            timeout(limit, self.catch_up()).await.map_err(timed_out)??;
+            self.catch_up_briefly().await?;
         }
         Ok(self.access())
+    }
+
+    /// Like [`catch_up`](Self::catch_up), but gives up after [`ACCESS_CATCH_UP_TIMEOUT`].
+    pub(crate) async fn catch_up_briefly(&self) -> Result<(), Refusal> {
+        let limit = self.parts.forwarder.extend_for_latency(ACCESS_CATCH_UP_TIMEOUT);
+        timeout(limit, self.catch_up())
+            .await
+            .map_err(|_elapsed| Refusal::NotApplied(Reason::DeadlinePassed))?
     }
 
     /// Takes a snapshot whenever users or roles change, because after a restart an older release enforces the
@@ -138,17 +144,8 @@ impl Service {
         }
     }
 
-    /// Waits until this node knows its users, and can issue tokens to them.
-    pub(crate) async fn wait_until_logins_work(&self, deadline: Instant) -> Result<(), Refusal> {
-        if !self.knows_auth_state() {
-            let caught_up = self.health().wait_for(|condition| condition.has_caught_up);
-            timeout_at(deadline, caught_up).await.map_err(|_elapsed| Refusal::NoLeader)?;
-        }
-        self.wait_for_secret(deadline).await
-    }
-
     /// Waits until a restored or migrated cluster has its token-signing secret.
-    async fn wait_for_secret(&self, deadline: Instant) -> Result<(), Refusal> {
+    pub(crate) async fn wait_for_secret(&self, deadline: Instant) -> Result<(), Refusal> {
         let has_secret = self.parts.shared.access.wait_until(|access| !access.awaits_secret());
         timeout_at(deadline, has_secret).await.map_err(|_elapsed| Refusal::NotApplied(Reason::DeadlinePassed))
     }

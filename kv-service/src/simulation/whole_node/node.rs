@@ -244,6 +244,7 @@ impl Node {
             client: network.listen(self.number, config.network.client_listen.to_string()),
             peer: network.listen(self.number, config.network.peer_listen.to_string()),
             network: crate::node::network::Network::from_connector(network.connector(self.number)),
+            health: crate::service::Health::default(),
         };
         self.started_at = now;
         let machine = Machine::new(seed, now);

@@ -94,7 +94,7 @@ pub(super) async fn acquire(
     let _registration = call.api.service.candidates.subscribe();
     let candidate =
         Candidate { api: Arc::clone(&call.api), name, key, value, lease, withdrawal, _registration, _memory };
-    let (mut claim, needs) = (None, Needs { leader: call.needs_leader, changes: true, membership: true });
+    let (mut claim, needs) = (None, Needs { leader: call.needs_leader, changes: true });
     let waiting = async {
         loop {
             match candidate.advance(&mut claim).await {

@@ -60,10 +60,6 @@ pub(super) struct Session<A, F> {
     has_larger_windows: bool,
     pub(super) receive_windows: ReceiveWindows,
     last_stream: u32,
-    /// The highest stream that has ended, other than as [`Progress::Unprocessed`].
-    last_processed: u32,
-    /// The streams that have ended as [`Progress::Unprocessed`] in this turn.
-    unprocessed: Vec<u32>,
     /// A header block awaiting `CONTINUATION`: the stream ID, the `END_STREAM` flag, and the bytes so far.
     partial_headers: Option<(u32, bool, Vec<u8>)>,
     /// Whether a window update or a ping acknowledgement has shown that the client is reading.
@@ -96,8 +92,6 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             has_larger_windows: false,
             receive_windows: ReceiveWindows::new(),
             last_stream: 0,
-            last_processed: 0,
-            unprocessed: Vec::new(),
             partial_headers: None,
             is_client_reading: false,
             has_preface: false,
@@ -232,7 +226,6 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
     }
 
     fn remove(&mut self, id: u32) {
-        self.last_processed = self.last_processed.max(id);
         if self.streams.remove(&id).is_none() {
             self.draining.remove(id);
         }
@@ -374,20 +367,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             let Some(id) = self.ready.pop_front() else { break };
             self.advance(id, false);
         }
-        self.refuse_unprocessed();
         self.receive_windows.update(&self.resources.account, &mut self.out);
-    }
-
-    /// Closes the connection if a call was left unprocessed. gRPC's C library repeats only the calls after the last stream
-    /// that the `GOAWAY` names, so that is as low as possible.
-    fn refuse_unprocessed(&mut self) {
-        if !self.unprocessed.is_empty() && !mem::replace(&mut self.is_closing, true) {
-            let last_open = self.streams.last_key_value().map_or(0, |(id, _)| *id);
-            self.out.go_away(self.last_processed.max(last_open), Code::NoError, "the node cannot serve keys");
-        }
-        for id in self.unprocessed.drain(..) {
-            self.out.reset(id, Code::RefusedStream);
-        }
     }
 
     fn can_unblock(&self) -> bool {
@@ -405,10 +385,6 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             Progress::Done => {
                 let request = stream.unfinished_request();
                 self.finish(id, request);
-            }
-            Progress::Unprocessed => {
-                self.streams.remove(&id);
-                self.unprocessed.push(id);
             }
         }
     }

@@ -64,8 +64,6 @@ pub(super) enum Progress {
     /// Waiting for the socket or the connection window.
     Blocked,
     Done,
-    /// The handler has done nothing, and wants the client to repeat the call elsewhere.
-    Unprocessed,
 }
 
 impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
@@ -133,9 +131,6 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
     pub(super) fn advance(&mut self, out: &mut Output, windows: &mut Windows) -> Progress {
         self.stream_waker.dequeue();
         let progress = self.respond(out, windows);
-        if progress == Progress::Unprocessed {
-            return progress;
-        }
         if progress != Progress::Done
             && !self.is_request_complete
             && let Some(bytes) = self.pipe.window_update()
@@ -200,14 +195,9 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
 
     /// Sends the headers. Returns `None` if a body follows.
     fn begin_response(&mut self, response: Response<Outgoing>, out: &mut Output) -> Option<Progress> {
-        match response.extensions().get() {
+        if response.extensions().get::<CloseConnection>().is_some() {
             // The `GOAWAY` comes first, so that the client does not repeat the call on this connection.
-            Some(CloseConnection::AfterResponse) => out.announce_close(),
-            Some(CloseConnection::Unprocessed) => {
-                self.end(response.headers());
-                return Some(Progress::Unprocessed);
-            }
-            None => {}
+            out.announce_close();
         }
         let is_last = self.omits_body || response.body().is_end_stream();
         out.headers(self.id, Some(response.status()), response.headers(), is_last);

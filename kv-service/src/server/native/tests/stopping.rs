@@ -33,6 +33,7 @@ impl Listing {
             reply(&mut writer).await.result.unwrap();
         }
         let service = &node.context.service;
+        service.catch_up_briefly().await.unwrap();
         let resources = service.connect(None);
         let permit = service.permit(&resources, Work::LongRead).await;
         let (mut client, stream) = duplex(STREAM_BYTES);
