@@ -570,6 +570,9 @@ pub(crate) const MAX_LEADERLESS_ELECTION_TIMEOUTS: u32 = 3;
 /// The minimum time between two requests for the status of the other members.
 pub(crate) const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
+/// The same interval for a node whose own member list has just dropped it. TCP proxies send it clients until it knows.
+pub(crate) const LEAVING_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
 /// Delay between retries of a membership change, and between checks of a learner's progress.
 pub(crate) const MEMBER_CHANGE_BACKOFF: Duration = Duration::from_millis(10);
 

@@ -1,8 +1,8 @@
 //! Checks whether this node is a member of its cluster, and reports the result to the operator.
 //!
-//! A node can detect its removal in two ways. If the node was running during the removal, it sees a committed configuration
-//! that no longer lists it. Otherwise the node requests the leader's status, and learns of its removal from a committed
-//! member list without it. The vote requests of a removed node get no responses, and disturb no other node. `[Ongaro §9.6]`
+//! A node detects its removal from a committed member list without it: its own, or the one in the leader's status. It
+//! requests that status when its own list drops it, or when no leader contacts it. The vote requests of a removed node
+//! get no responses, and disturb no other node. `[Ongaro §9.6]`
 //!
 //! Invariant (removal on proof): no other member list proves a removal, on which the client port closes, and
 //! operators and scripts delete data. A node that is joining has no list, a placeholder, or a list from before it or other
@@ -24,9 +24,9 @@ use raft_core::configuration::{Configuration, MemberRole};
 use raft_core::node::{NodeHandle, Observation};
 use raft_core::types::{EntryId, LogIndex, Term};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
-use crate::limits::{MAX_LEADERLESS_ELECTION_TIMEOUTS, REMOVAL_CHECK_INTERVAL};
+use crate::limits::{LEAVING_CHECK_INTERVAL, MAX_LEADERLESS_ELECTION_TIMEOUTS, REMOVAL_CHECK_INTERVAL};
 use crate::node::bootstrap::{Introduction, WaitReasonSender};
 use crate::service::Service;
 use crate::store::Store;
@@ -38,9 +38,7 @@ enum Removal {
         "this node is not a member of its cluster: it is missing from the newest member list that it has"
     )]
     Unlisted,
-    #[error(
-        "this node is no longer a member of its cluster: {by} reports its removal, and no leader is contacting this node"
-    )]
+    #[error("this node is no longer a member of its cluster: {by} reports its removal")]
     Reported { by: String },
 }
 
@@ -65,6 +63,7 @@ pub(crate) async fn run(
         election_timeout,
         contacted_at: Instant::now(),
         queried_at: None,
+        is_leaving: false,
         evidence: Evidence::default(),
     };
     let mut observed = detector.node.observe();
@@ -106,6 +105,7 @@ pub(crate) async fn run(
         tokio::select! {
             changed = observed.changed() => if changed.is_err() { return },
             _ = ticks.tick() => {}
+            () = sleep(LEAVING_CHECK_INTERVAL), if detector.is_leaving => {}
         }
     }
 }
@@ -118,6 +118,8 @@ struct Detector {
     contacted_at: Instant,
     /// The time of the last request to the other members.
     queried_at: Option<Instant>,
+    /// Whether the node's own list has dropped it, and the proof is outstanding.
+    is_leaving: bool,
     evidence: Evidence,
 }
 
@@ -150,8 +152,11 @@ impl Detector {
         // A node that has not caught up may be replaying a removal that was undone. A leader first hands over.
         let is_current =
             self.service.health().current().has_caught_up && observation.role != RoleName::Leader;
+        self.is_leaving = is_current && self.evidence.was_listed && !is_listed && previous.is_none();
         match (has_leader_contact, is_listed, &previous) {
-            (true, _, None) if is_current => return self.evidence.weigh_own_list(is_dropped),
+            _ if self.is_leaving && is_dropped => return Some(Removal::Unlisted),
+            // The leader may close its connections before it has announced the commit.
+            _ if self.is_leaving => self.queried_at = None,
             (true, _, None) | (true, true, Some(Removal::Unlisted)) => return None,
             // A leader is in contact, but the configuration does not list this node. Either the node is still
             // removed, or the entry that adds it again has not arrived. So the result stays the same.
