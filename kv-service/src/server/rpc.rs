@@ -84,7 +84,7 @@ pub(crate) struct Api {
     pub(super) policy: Arc<Policy>,
     /// The result of TLS client authentication.
     pub(super) connection: Access,
-    /// Whether the request runs with the node's own permissions, for a client whose certificate names no user.
+    /// Whether the client's certificate names no user, and the call is one that such a client may make.
     is_guest: bool,
     /// The cluster's token-signing secret at the time of the login. The cluster logs out all clients by replacing its
     /// secret.

@@ -391,6 +391,9 @@ impl Rights<'_> {
 impl Store {
     /// Whether the user may write all keys of a lease, and therefore renew it.
     pub(crate) fn may_renew(&self, user: UserId, lease: u64) -> Result<(), AccessError> {
+        if user == UserId::NONE && self.state.keys.leases.keys_of(lease).next().is_none() {
+            return Ok(());
+        }
         self.access().rights(user)?.check_lease(AccessMode::Write, &self.state.keys.leases, lease)
     }
 

@@ -8,7 +8,9 @@ mod risks;
 
 use std::fs;
 
-use kv_client::etcd::etcdserverpb::AlarmRequest;
+use kv_client::etcd::etcdserverpb::{
+    AlarmRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest,
+};
 use kv_client::grpc::Grpc;
 use kv_client::tls::{Identity, Servers, TlsOptions, TlsVersion};
 use kv_client::{Connector, TcpConnector};
@@ -163,6 +165,34 @@ async fn the_common_name_is_the_user_of_a_client_without_a_token() {
     for (cert, code) in [(&root, 400), (&nameless, 200)] {
         let login = r#"{"name":"root","password":"secret"}"#;
         assert_eq!(status(&tls(cert), &address, "/v3/auth/authenticate", login).await, code);
+    }
+}
+
+#[tokio::test]
+async fn a_certificate_that_names_no_user_renews_only_leases_without_keys() {
+    let (mut cluster, ca) = (Cluster::plan(1, &["--client-cert-users"]), TestCa::new());
+    let (flags, address) = (ca.flags("client", &cluster), cluster.nodes[0].client.clone());
+    start(&mut cluster, &flags).await;
+    let tls = |name| ca.connector(Some(&ca.client(name)));
+    enable_auth_via_http(&tls("root"), &address).await;
+    let root = Grpc::connect(&tls("root"), &address).await.unwrap();
+    let renew = async |name| {
+        let guest = Grpc::connect(&tls(name), &address).await.unwrap();
+        let mut renewals =
+            guest.open::<_, LeaseKeepAliveResponse>("etcdserverpb.Lease/LeaseKeepAlive").unwrap();
+        renewals.send(&LeaseKeepAliveRequest { id: 7 });
+        renewals.next().await.map(|response| response.unwrap().ttl).map_err(|error| error.to_string())
+    };
+    root.call::<_, ()>("etcdserverpb.Lease/LeaseGrant", &LeaseGrantRequest { ttl: 600, id: 7 })
+        .await
+        .unwrap();
+    for name in ["", "bob"] {
+        assert_eq!(renew(name).await, Ok(600));
+    }
+    let attach = PutRequest { key: "key".into(), lease: 7, ..PutRequest::default() };
+    root.call::<_, ()>("etcdserverpb.KV/Put", &attach).await.unwrap();
+    for name in ["", "bob"] {
+        assert!(renew(name).await.unwrap_err().contains("permission denied"));
     }
 }
 

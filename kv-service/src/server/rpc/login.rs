@@ -29,6 +29,9 @@ static TOKEN_HEADERS: [HeaderName; 4] = [
 /// them. Invariant (guests only read): their handlers call [`Api::check_operator`] before any change.
 const GUEST_CALLS: [&str; 2] = ["/etcdserverpb.Cluster/MemberList", "/etcdserverpb.Maintenance/Alarm"];
 
+/// A guest may also renew leases that have no keys, as in etcd. `etcd grpc-proxy` renews its clients' leases as a guest.
+const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
+
 /// The header prefix for HTTP Basic authentication, which browsers and Prometheus use.
 const BASIC: &str = "Basic ";
 
@@ -99,6 +102,7 @@ impl Api {
                 None if GUEST_CALLS.contains(&path) => {
                     Ok(Arc::new(Self { user: UserId::CLUSTER, is_guest: true, ..Self::clone(&self) }))
                 }
+                None if path == KEEP_ALIVE => Ok(Arc::new(Self { is_guest: true, ..Self::clone(&self) })),
                 None => Err(errors::access(AccessError::Denied)),
             };
         };
@@ -160,6 +164,7 @@ impl Api {
     /// enabled. The call must then fail with a retryable error, since clients treat a denial as final.
     fn was_certificate_ignored(&self) -> bool {
         self.user == UserId::NONE
+            && !self.is_guest
             && self.partial_request_use != Use::Anonymous
             && self.certificate_user().is_some()
     }
@@ -168,6 +173,7 @@ impl Api {
     pub(crate) fn refused(&self, refusal: &Refusal) -> Status {
         match refusal {
             Refusal::Access(AccessError::NoUser) if self.was_certificate_ignored() => errors::login_ended(),
+            Refusal::Access(AccessError::NoUser) if self.is_guest => errors::access(AccessError::Denied),
             _ => errors::refused(refusal),
         }
     }
