@@ -2,7 +2,7 @@
 # Installs real etcd clients in the current directory, from the registries that this machine uses.
 # Each client has its own directory. If a client cannot be installed, its directory is missing.
 # With the argument etcd-newest, installs only the server that `cargo xtask bench --etcd` measures.
-# With the argument etcd-3.5, etcd-3.4-server, grpc, kubernetes, postgresql or python, installs only that, for one test suite.
+# With the argument etcd-3.5, etcd-3.4-server, grpc, kubernetes, postgresql, proxies or python, installs only that, for one test suite.
 # With the arguments bench NAME…, installs only these other programs of that command: kubernetes, etcd-load, grpc, strace.
 # With the argument kubernetes-source, installs only what `cargo xtask test conformance` compiles.
 # With the argument vm, installs only what `cargo xtask test vm` boots.
@@ -179,7 +179,7 @@ if [ "${1-}" = etcd-3.4-server ]; then
     provide etcd-3.4-server etcd_3_4_server
     exit 0
 fi
-if [[ ${1-} =~ ^(grpc|kubernetes|postgresql|python)$ ]]; then
+if [[ ${1-} =~ ^(grpc|kubernetes|postgresql|proxies|python)$ ]]; then
     provide "$1" "$1"
     exit 0
 fi

@@ -20,13 +20,21 @@ ETCD = Store("etcd", ("etcd",))
 KVD = Store("kvd", ("kvd", "etcd"))
 
 
+def run(command: Sequence[str]) -> str:
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode != 0:
+        raise Failure(done.stderr.strip().rpartition("\n")[2])
+    return done.stdout
+
+
 class Network:
     """The machines and certificates, which one cluster after another can use."""
 
     def __init__(self, scratch: pathlib.Path) -> None:
         subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
         self.machines = {f"n{number}": Machine(scratch, number) for number in (1, 2, 3)}
-        addresses = [machine.address for machine in self.machines.values()]
+        # Proxies listen on the loopback address.
+        addresses = ["127.0.0.1", *(machine.address for machine in self.machines.values())]
         # As in etcd, the JSON gateway refuses a certificate with a CommonName.
         self.tls = Certificates(scratch, addresses, "O=failover")
         self.root_tls = Certificates(scratch, subject="CN=root")
@@ -59,6 +67,11 @@ class SecureCluster(Cluster):
         if name in self.machines:
             command = [*self.machines[name].enter(), *command]
         return super().start(name, command, **options)
+
+    @functools.cached_property
+    def member_ids(self) -> dict[str, str]:
+        members = self.as_root("n2", "cluster/member/list")["members"]
+        return {member["name"]: member["ID"] for member in members}
 
     def request(self, member: str, path: str, **request: Any) -> Any:
         return self.call(member, path, request)
@@ -101,8 +114,11 @@ class SecureCluster(Cluster):
 
     def etcdctl(self, user: str, *words: str, members: Sequence[str] = ()) -> list[str]:
         """Returns a command line that uses `members`, by default all."""
+        return self.etcdctl_at([self.clients[name] for name in members or self.names], user, *words)
+
+    def etcdctl_at(self, addresses: Sequence[str], user: str, *words: str) -> list[str]:
         assert self.tls
-        endpoints = ",".join(map(self.client_url, members or self.names))
+        endpoints = ",".join(f"https://{address}" for address in addresses)
         tls = [f"--cacert={self.tls.ca}", f"--cert={self.tls.certificate}", f"--key={self.tls.key}"]
         return ["etcdctl", f"--endpoints={endpoints}", *tls, f"--user={user}:{user}", *words]
 

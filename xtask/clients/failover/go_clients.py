@@ -1,29 +1,24 @@
 """The applications that use etcd's Go client: etcdctl and a Kubernetes API server."""
 
 import json
-import subprocess
 from collections.abc import Callable, Sequence
 
 from bench.api_server import NAMESPACE, ApiServer
 from bench.cluster import kill
 from failover.callers import PREFIX, random_name
-from failover.cluster import SecureCluster
-from failover.observer import Observer
+from failover.cluster import SecureCluster, run
+from failover.observer import INTERVAL, Client, Observer
+from failover.routes import Proxy, RoundRobin, Route, uncached_key
 from harness.json_client import Failure
 
 CONFIG_MAPS = f"{NAMESPACE}/configmaps"
+# Each call of etcdctl costs a process, so the three proxies get fewer calls.
+PROXY_INTERVAL = 3
 
 
 def timeouts(seconds: int) -> list[str]:
     """The etcdctl flags for the deadlines of its login and its request."""
     return [f"--dial-timeout={seconds}s", f"--command-timeout={seconds}s"]
-
-
-def run(command: Sequence[str]) -> str:
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        raise Failure(done.stderr.strip().rpartition("\n")[2])
-    return done.stdout
 
 
 class Stream:
@@ -45,7 +40,7 @@ class Stream:
     def last_words(self) -> str:
         return " | ".join(self.log.read_text().splitlines()[-2:])[-400:]
 
-    def report_end(self, observer: Observer, client: str, kind: str) -> None:
+    def report_end(self, observer: Observer, client: Client, kind: str) -> None:
         def step() -> None:
             if self.has_ended() and not observer.stop.is_set() and (client, kind) not in observer.harm:
                 observer.record(client, kind, self.last_words())
@@ -54,7 +49,7 @@ class Stream:
         observer.callback(observer.stop.set)
         observer.loop(step)
 
-    def check_delivery(self, observer: Observer, client: str, write: Callable[[str], object]) -> None:
+    def check_delivery(self, observer: Observer, client: Client, write: Callable[[str], object]) -> None:
         """Writes a new text until this watch shows it."""
         text = random_name().decode()
 
@@ -69,28 +64,30 @@ class Stream:
 class Etcdctl:
     """Logs in with a password for each call, and keeps a watch and a lease."""
 
-    name = "etcdctl"
-
-    def __init__(self, observer: Observer, ttl: int) -> None:
+    def __init__(self, observer: Observer, route: Route, ttl: int) -> None:
         self.observer, self.cluster = observer, observer.cluster
+        self.name = Client(type(route), "etcdctl")
         self.key = (PREFIX + random_name()).decode()
         self.lease = self.cluster.as_root("n2", "lease/grant", TTL=ttl)["ID"]
-        self.watch = Stream(self.cluster, "etcdctl-watch", self.command("watch", self.key))
+        watch, renew, write, read, local_read = (
+            self.cluster.etcdctl_at(route.endpoints(), "app", *timeouts(observer.deadline)) for _ in range(5)
+        )
+        self.watch = Stream(self.cluster, "etcdctl-watch", [*watch, "watch", self.key])
         self.watch.report_end(observer, self.name, "ended watch")
-        renew = self.command("lease", "keep-alive", f"{int(self.lease):x}")
+        renew += ["lease", "keep-alive", f"{int(self.lease):x}"]
         Stream(self.cluster, "etcdctl-lease", renew).report_end(observer, self.name, "lost lease")
-        observer.repeat(self.name, "write", self.write)
-        observer.repeat(self.name, "read", lambda: self.read("l"))
-        observer.repeat(self.name, "serializable read", lambda: self.read("s"))
+        interval = PROXY_INTERVAL if isinstance(route, Proxy) else INTERVAL
+        observer.repeat(self.name, "write", lambda: self.write(write), interval)
+        observer.repeat(self.name, "read", lambda: self.read(read, "l"), interval)
+        observer.repeat(self.name, "serializable read", lambda: self.read(local_read, "s"), interval)
 
-    def command(self, *words: str) -> list[str]:
-        return self.cluster.etcdctl("app", *timeouts(self.observer.deadline), *words)
+    def write(self, etcdctl: Sequence[str]) -> None:
+        run([*etcdctl, "put", self.key, "value"])
 
-    def write(self) -> None:
-        run(self.command("put", self.key, "value"))
-
-    def read(self, consistency: str) -> int:
-        output = run(self.command("get", self.key, f"--consistency={consistency}", "--write-out=json"))
+    def read(self, etcdctl: Sequence[str], consistency: str) -> int:
+        output = run(
+            [*etcdctl, "get", uncached_key().decode(), f"--consistency={consistency}", "--write-out=json"]
+        )
         return int(json.loads(output)["header"]["revision"])
 
     def check(self) -> None:
@@ -105,7 +102,7 @@ class Etcdctl:
 class Kubernetes:
     """Creates, lists and watches ConfigMaps. The API server authenticates with its client certificate."""
 
-    name = "API server"
+    name = Client(RoundRobin, "API server")
 
     def __init__(self, observer: Observer, server: ApiServer) -> None:
         self.observer, self.server = observer, server

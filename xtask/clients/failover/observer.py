@@ -6,16 +6,27 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from typing import NamedTuple
 
-from failover.callers import PREFIX
+from failover.callers import PREFIX, random_name
 from failover.cluster import SecureCluster
+from failover.routes import Route
 from harness.json_client import Failure
 
-# Each kind of call starts this often, whether or not the previous call has ended.
-INTERVAL = 0.5
+# By default, each kind of call starts this often, whether or not the previous call has ended.
+INTERVAL = 1
+
+
+class Client(NamedTuple):
+    route: type[Route]
+    program: str
+
+    def __str__(self) -> str:
+        return f"{self.program} ({self.route.name})"
+
 
 # A client, and a kind of harm.
-Harm = tuple[str, str]
+Harm = tuple[Client, str]
 # A read may return its revision.
 Call = Callable[[], int | None]
 
@@ -30,9 +41,13 @@ class Observer(contextlib.ExitStack):
         self.began = time.monotonic()
         self.is_over = False
         self.oldest_revision = 0
+        # The value that was written at that revision.
+        self.marker = b""
         self.stop = threading.Event()
         # Whoever holds this lock keeps the applications from starting a call.
         self.gate = threading.Lock()
+        # The same for the gRPC clients' streams. Holding it for long would cost them their leases.
+        self.stream_gate = threading.Lock()
         self.calls: list[Future[None]] = []
         self.loops: list[Future[None]] = []
         self.pool = ThreadPoolExecutor(1000)
@@ -42,17 +57,18 @@ class Observer(contextlib.ExitStack):
     def now(self) -> float:
         return time.monotonic() - self.began
 
-    def record(self, client: str, kind: str, detail: str) -> None:
+    def record(self, client: Client, kind: str, detail: str) -> None:
         self.harm[client, kind].append(f"at {self.now():.1f} s: {detail.strip()}")
 
     def require_fresh_reads(self, members: Sequence[str]) -> None:
-        """Makes a write that `members` have applied. A later read without this write returns old data."""
-        written = self.cluster.as_root(members[0], "kv/put", key=PREFIX + b"fresh")
+        """Makes a write that `members` have applied. A later read or backup without this write has old data."""
+        marker = random_name()
+        written = self.cluster.as_root(members[0], "kv/put", key=PREFIX + b"fresh", value=marker)
         for member in members:
             self.cluster.as_root(member, "kv/range", key=PREFIX)
-        self.oldest_revision = int(written["header"]["revision"])
+        self.oldest_revision, self.marker = int(written["header"]["revision"]), marker
 
-    def start_call(self, client: str, name: str, call: Call) -> None:
+    def start_call(self, client: Client, name: str, call: Call) -> Future[None]:
         # Failures during an outage must not excuse failures after it.
         kind = f"failed {name} afterwards" if self.is_over else f"failed {name}"
         began, oldest = self.now(), self.oldest_revision
@@ -66,24 +82,31 @@ class Observer(contextlib.ExitStack):
                 if revision is not None and revision < oldest:
                     self.record(client, "old data", f"a {name} has revision {revision}, expected {oldest}")
 
-        self.calls.append(self.pool.submit(run))
+        started = self.pool.submit(run)
+        self.calls.append(started)
+        return started
 
-    def loop(self, step: Callable[[], None]) -> None:
+    def loop(self, step: Callable[[], None], interval: float = 0.5) -> None:
         def run() -> None:
             while not self.stop.is_set():
                 step()
-                self.stop.wait(INTERVAL)
+                self.stop.wait(interval)
 
         self.loops.append(self.pool.submit(run))
 
-    def repeat(self, client: str, name: str, call: Call) -> None:
+    def repeat(
+        self, client: Client, name: str, call: Call, interval: float = INTERVAL, overlap: bool = True
+    ) -> None:
         def step() -> None:
             with self.gate:
                 # A call that starts after the end would meet the next event, or the cluster's shutdown.
-                if not self.stop.is_set():
-                    self.start_call(client, name, call)
+                if self.stop.is_set():
+                    return
+                started = self.start_call(client, name, call)
+            if not overlap:
+                started.result()
 
-        self.loop(step)
+        self.loop(step, interval)
 
     @contextlib.contextmanager
     def between_calls(self) -> Iterator[None]:

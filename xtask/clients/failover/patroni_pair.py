@@ -10,7 +10,8 @@ from typing import Any
 from bench.cluster import LIMIT, free_address
 from failover.callers import PREFIX
 from failover.cluster import SecureCluster
-from failover.observer import Observer
+from failover.observer import Client, Observer
+from failover.routes import Direct
 from harness.machines import program
 
 # Patroni retries for longer than any outage, so only a wrong response can change a role.
@@ -69,7 +70,7 @@ class Server:
 
 
 class Patroni:
-    name = "Patroni"
+    name = Client(Direct, "Patroni")
 
     def __init__(self, cluster: SecureCluster) -> None:
         self.cluster = cluster

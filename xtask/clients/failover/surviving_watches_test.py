@@ -11,8 +11,8 @@ import shutil
 import sys
 
 from failover.callers import PREFIX, random_name
-from failover.cluster import ETCD, KVD, Network, SecureCluster, private_network
-from failover.go_clients import Stream, run, timeouts
+from failover.cluster import ETCD, KVD, Network, SecureCluster, private_network, run
+from failover.go_clients import Stream, timeouts
 
 KEY = PREFIX + b"watched"
 PATIENT = timeouts(60)

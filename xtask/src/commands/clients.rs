@@ -55,6 +55,8 @@ pub(crate) enum FailoverEvent {
     EarlyMember,
     NoQuorum,
     NoRejoin,
+    CatchUp,
+    FullDisk,
     Removal,
     Migration,
 }
@@ -265,7 +267,7 @@ pub(crate) fn run_failover(bin_dir: &Path, rounds: u32, only: &[FailoverEvent]) 
         scripts.entry(script).or_default().push(option);
     }
     let mut bin_dirs = vec![bin_dir.to_owned()];
-    for package in ["etcd-newest", "etcd-3.5", "kubernetes", "postgresql", "python"] {
+    for package in ["etcd-newest", "etcd-3.5", "kubernetes", "postgresql", "proxies", "python"] {
         bin_dirs.push(install(package)?);
     }
     let inherited = env::var_os("PATH").unwrap_or_default();
