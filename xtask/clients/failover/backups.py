@@ -9,7 +9,7 @@ from failover.cluster import run
 from failover.go_clients import timeouts
 from failover.grpc_client import Session
 from failover.observer import Client, Observer
-from failover.routes import RoundRobin, Route
+from failover.routes import GrpcProxy, RoundRobin, Route
 from harness.json_client import Failure
 
 # Between the end of a job's snapshot and the start of its next, in seconds.
@@ -37,7 +37,7 @@ def grpc_download(observer: Observer, route: Route) -> Download:
     session = Session(observer, route, "root")
     parse = message_classes()["etcdserverpb.SnapshotResponse"].FromString
     rpc = ("/etcdserverpb.Maintenance/Snapshot", None, parse)
-    return lambda: b"".join(part.blob for part in session.responses(rpc, b""))
+    return lambda: b"".join(part.blob for part in session.download(rpc, b""))
 
 
 def await_turn(download: Download, seconds: int) -> bytes:
@@ -52,7 +52,8 @@ def await_turn(download: Download, seconds: int) -> bytes:
 
 
 def repeat_backups(observer: Observer, route: Route) -> None:
-    if isinstance(route, RoundRobin):
+    # These routes balance requests. Without etcdctl's logins in between, the snapshots reach each member in turn.
+    if isinstance(route, RoundRobin | GrpcProxy):
         client, download = Client(type(route), "gRPC client"), grpc_download(observer, route)
     else:
         client, download = Client(type(route), "etcdctl"), etcdctl_download(observer, route)

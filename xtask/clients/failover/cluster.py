@@ -5,6 +5,7 @@ import contextlib
 import functools
 import os
 import pathlib
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -25,6 +26,12 @@ def run(command: Sequence[str]) -> str:
     if done.returncode != 0:
         raise Failure(done.stderr.strip().rpartition("\n")[2])
     return done.stdout
+
+
+def is_listening(address: str) -> bool:
+    host, _, port = address.partition(":")
+    with socket.socket() as probe:
+        return probe.connect_ex((host, int(port))) == 0
 
 
 class Network:

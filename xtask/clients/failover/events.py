@@ -2,13 +2,12 @@
 
 import contextlib
 import json
-import socket
 import subprocess
 import time
 from collections.abc import Callable, Sequence
 
 from bench.cluster import LIMIT
-from failover.cluster import ETCD, KVD
+from failover.cluster import ETCD, KVD, is_listening
 from failover.faults import log_writer, other_program, slow_link
 from failover.observer import Client, Observer
 from failover.patroni_pair import Patroni
@@ -31,8 +30,8 @@ class Events:
     """Each event has a fault, during which no call starts, and a course, during which calls go on."""
 
     def __init__(self, observer: Observer, patroni: Patroni, routes: Sequence[Route]) -> None:
-        self.routes = routes
-        self.observer, self.cluster, self.patroni = observer, observer.cluster, patroni
+        self.observer, self.cluster = observer, observer.cluster
+        self.patroni, self.routes = patroni, routes
 
     def begin(self) -> None:
         # On etcd, such harm is a fault of the test. On kvd, it stays a kind of its own, which nothing excuses.
@@ -52,21 +51,14 @@ class Events:
 
     def restart_affected(self, stay_down: Sequence[str] = ()) -> None:
         """Streams reopen only once the client port is open, which leads their clients back to this member."""
-
-        def is_open() -> bool:
-            host, _, port = self.cluster.clients[AFFECTED].partition(":")
-            with socket.socket() as probe:
-                return probe.connect_ex((host, int(port))) == 0
-
+        address = self.cluster.clients[AFFECTED]
         with self.observer.stream_gate:
             self.crash([AFFECTED, *stay_down])
             self.cluster.start_node(AFFECTED)
-            self.cluster.until("the client port is open", is_open, pause=0.05)
-
-    def is_ready(self) -> bool:
-        return self.probe("/readyz", timeout=1)
+            self.cluster.until("the client port is open", lambda: is_listening(address), pause=0.05)
 
     def probe(self, path: str, timeout: float) -> bool:
+        """Whether a GET request succeeds at the affected member."""
         with (
             contextlib.suppress(OSError),
             contextlib.closing(self.cluster.connection(AFFECTED, timeout)) as client,
@@ -165,7 +157,7 @@ class Events:
                 self.restart_affected()
                 self.observer.require_fresh_reads(OTHERS)
             self.last_beyond_ttl(self.check_rescue)
-            assert not self.is_ready(), "the member has caught up before the end of the event"
+            assert not self.probe("/readyz", 1), "the member has caught up before the end of the event"
 
     def full_disk(self) -> None:
         process = self.cluster.running[AFFECTED]
@@ -198,7 +190,7 @@ class Events:
                 time.sleep(NOTICE)
                 self.observer.require_fresh_reads(OTHERS)
             self.last_beyond_ttl(self.check_rescue)
-            assert not self.is_ready(), "the member has found space before the end of the event"
+            assert not self.probe("/readyz", 1), "the member has found space before the end of the event"
         if self.cluster.store == ETCD:
             process.wait(LIMIT)
             self.cluster.start_node(AFFECTED)

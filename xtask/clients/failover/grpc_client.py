@@ -5,12 +5,14 @@ after Unavailable. Only gRPC itself repeats a call for any other reason.
 """
 
 import base64
+import itertools
 import pathlib
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import grpc  # type: ignore[import-untyped]
+from bench.cluster import LIMIT
 from etcd_grpc import message_classes, method, typed_method
 from failover.callers import PREFIX, random_name, revision
 from failover.observer import Client, Observer
@@ -67,12 +69,25 @@ class Session:
 
     def responses(self, rpc: tuple[Any, ...], request: Any, *metadata: tuple[str, str]) -> list[Any]:
         """Returns all responses to one request."""
+        send = self.channel.unary_stream(*rpc)
+        return self.logged_in(lambda: list(send(request, timeout=self.deadline, **self.options(*metadata))))
+
+    def download(self, rpc: tuple[Any, ...], request: Any) -> list[Any]:
+        """Like `responses`, but the deadline is for the first response. Python on a busy machine reads slowly."""
 
         def send() -> list[Any]:
-            return list(
-                self.channel.unary_stream(*rpc)(request, timeout=self.deadline, **self.options(*metadata))
-            )
+            responses = self.channel.unary_stream(*rpc)(request, timeout=LIMIT, **self.options())
+            deadline = threading.Timer(self.deadline, responses.cancel)
+            deadline.start()
+            try:
+                first = list(itertools.islice(responses, 1))
+            finally:
+                deadline.cancel()
+            return [*first, *responses]
 
+        return self.logged_in(send)
+
+    def logged_in(self, send: Callable[[], list[Any]]) -> list[Any]:
         try:
             try:
                 return send()

@@ -31,6 +31,7 @@ from failover.routes import (
     HaProxy,
     Proxy,
     RoundRobin,
+    Route,
     TcpProxy,
 )
 
@@ -66,7 +67,9 @@ def age(cluster: SecureCluster, patroni: Patroni) -> None:
     patroni.switch_over()
 
 
-def start_clients(observer, routes, keeps_quorum):
+def start_clients(
+    observer: Observer, routes: Sequence[Route], keeps_quorum: bool
+) -> list[LongLivedClient | Etcdctl]:
     """Returns the clients that have a watch and a lease to check."""
     # The Go client and the gRPC proxy give up a lease after one TTL without a response, and proxies take
     # their time to notice the end of an outage. Such leases must outlast the outage.

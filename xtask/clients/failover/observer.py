@@ -97,6 +97,8 @@ class Observer(contextlib.ExitStack):
     def repeat(
         self, client: Client, name: str, call: Call, interval: float = INTERVAL, overlap: bool = True
     ) -> None:
+        """Starts `call` every `interval` seconds. Without `overlap`, the interval follows the end of each call."""
+
         def step() -> None:
             with self.gate:
                 # A call that starts after the end would meet the next event, or the cluster's shutdown.

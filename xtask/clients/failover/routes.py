@@ -1,11 +1,12 @@
 """The routes from a client to the members: directly, with client-side balancing, or through a proxy."""
 
+import abc
 import contextlib
 from collections.abc import Sequence
 
 from bench.cluster import LIMIT, free_address, kill
 from failover.callers import PREFIX, random_name
-from failover.cluster import SecureCluster, run
+from failover.cluster import SecureCluster, is_listening, run
 from harness.json_client import Failure, JsonClient
 
 # The health check is the default, a TCP connection every two seconds. Without `redispatch`, connections to a
@@ -64,26 +65,46 @@ class RoundRobin(Route):
 
 
 class Proxy(Route):
-    def start(self, command: Sequence[str]) -> None:
-        name = f"{self.name}-{len(self.cluster.running)}"
-        self.callback(kill, self.cluster.start(name, command))
-        self.callback(self.cluster.running.pop, name)
-
-
-class GrpcProxy(Proxy):
-    """Terminates TLS, and balances the requests of all clients over one connection to each member."""
-
-    name = "grpc-proxy"
+    """Each client has its own proxy. Otherwise the timing of other clients would decide which members it meets."""
 
     def __init__(self, cluster: SecureCluster) -> None:
         super().__init__(cluster)
-        self.address, tls = free_address(), cluster.tls
+        self.addresses: list[str] = []
+
+    @abc.abstractmethod
+    def command(self, address: str) -> list[str]:
+        """Returns the command line of a proxy that listens on `address`."""
+
+    @abc.abstractmethod
+    def await_service(self, address: str) -> None: ...
+
+    def endpoints(self) -> list[str]:
+        address = free_address()
+        name = f"{self.name}-{len(self.addresses)}"
+        self.callback(kill, self.cluster.start(name, self.command(address)))
+        self.callback(self.cluster.running.pop, name)
+        self.addresses.append(address)
+        self.await_service(address)
+        return [address]
+
+    def settle(self) -> None:
+        for address in self.addresses:
+            self.await_service(address)
+
+
+class GrpcProxy(Proxy):
+    """Terminates TLS, and balances requests over one connection to each member."""
+
+    name = "grpc-proxy"
+
+    def command(self, address: str) -> list[str]:
+        tls = self.cluster.tls
         assert tls
         flags = {
-            "endpoints": ",".join(map(cluster.client_url, cluster.names)),
-            "listen-addr": self.address,
-            "advertise-client-url": self.address,
-            "data-dir": cluster.data / self.name,
+            "endpoints": ",".join(map(self.cluster.client_url, self.cluster.names)),
+            "listen-addr": address,
+            "advertise-client-url": address,
+            "data-dir": self.cluster.data / self.name,
             "cacert": tls.ca,
             "cert": tls.certificate,
             "key": tls.key,
@@ -91,45 +112,31 @@ class GrpcProxy(Proxy):
             "cert-file": tls.certificate,
             "key-file": tls.key,
         }
-        self.start(["etcd", "grpc-proxy", "start", *(f"--{flag}={value}" for flag, value in flags.items())])
+        return ["etcd", "grpc-proxy", "start", *(f"--{flag}={value}" for flag, value in flags.items())]
 
-    def endpoints(self) -> list[str]:
-        self.settle()
-        return [self.address]
-
-    def settle(self) -> None:
-        def is_serving() -> bool:
+    def await_service(self, address: str) -> None:
+        def responds() -> bool:
+            # At a closed port, etcdctl would wait a second before it connects again.
+            if not is_listening(address):
+                return False
             with contextlib.suppress(Failure):
-                run(self.cluster.etcdctl_at([self.address], "root", "get", "absent"))
+                run(self.cluster.etcdctl_at([address], "root", "get", "absent"))
                 return True
             return False
 
-        self.cluster.until(f"{self.name} serves", is_serving, pause=0.2)
+        self.cluster.until(f"{self.name} responds", responds, pause=0.05)
 
 
 class TcpProxy(Proxy):
-    """Gives new connections to the members in turn.
+    """Gives new connections to the members in turn."""
 
-    Each client has its own proxy. Otherwise the timing of other clients would decide which members it meets.
-    """
-
-    def __init__(self, cluster: SecureCluster) -> None:
-        super().__init__(cluster)
-        self.addresses: list[str] = []
-
-    def command(self, address: str) -> list[str]:
-        raise NotImplementedError
+    def await_service(self, address: str) -> None:
+        self.reach(address, self.cluster.names)
 
     def endpoints(self) -> list[str]:
-        address = free_address()
-        self.start(self.command(address))
-        self.addresses.append(address)
+        [address] = super().endpoints()
         self.reach(address, self.cluster.names[-1:])
         return [address]
-
-    def settle(self) -> None:
-        for address in self.addresses:
-            self.reach(address, self.cluster.names)
 
     def rewind(self) -> None:
         for address in self.addresses:
