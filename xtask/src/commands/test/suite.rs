@@ -23,7 +23,7 @@ pub(super) enum Suite {
     Images,
     /// Clusters under cgroup memory limits. Needs Docker, 30 minutes and 40 GB of disk
     Memory,
-    /// Real clients through leader failures, restarts and removals. Needs user namespaces, iproute2 and 15 minutes
+    /// Real clients through leader failures, restarts and removals. Needs user namespaces, iproute2 and 20 minutes
     Failover,
     /// Undoing the manual's accidents under a real Kubernetes control plane. Needs 15 minutes
     Undo,
