@@ -173,6 +173,12 @@ impl Node {
         .await;
     }
 
+    /// Waits until the client port refuses connections, as on a removed member.
+    pub(crate) async fn wait_for_closed_port(&self) {
+        eventually("the port to close", async || tokio::net::TcpStream::connect(&self.client).await.err())
+            .await;
+    }
+
     pub(crate) async fn assert_stays_leaderless(&self, duration: Duration) {
         let deadline = Instant::now() + duration;
         while Instant::now() < deadline {

@@ -296,19 +296,14 @@ async fn a_member_that_was_removed_while_it_was_down_reports_it_and_can_return()
     let name = cluster.nodes[removed].name.clone();
     cluster.client().put(b"key", b"value").await.unwrap();
     cluster.nodes[removed].wait_for_value("key", b"value").await;
+    let id = cluster.nodes[removed].wait_for_status().await.node_id;
     cluster.nodes[removed].kill();
     cluster.kvctl(&["member", "remove", &name]).await.succeeds();
     cluster.client().put(b"key", b"other").await.unwrap();
     cluster.nodes[removed].start();
-    let note = eventually("a note", async || cluster.nodes[removed].status().await?.note).await;
-    assert!(
-        note.contains("no longer a member")
-            && note.contains("reports its removal")
-            && note.contains("member add"),
-        "{note}"
-    );
-    cluster.nodes[removed].wait_for_log("no longer a member of its cluster").await;
-    cluster.add_member(removed, &[]).await.succeeds();
+    cluster.nodes[removed].wait_for_log("reports its removal").await;
+    cluster.nodes[removed].wait_for_closed_port().await;
+    cluster.add_member(removed, &["--id", &id]).await.succeeds();
     cluster.nodes[removed].wait_for_value("key", b"other").await;
     eventually("the note to go", async || {
         cluster.nodes[removed].status().await?.note.is_none().then_some(())
@@ -319,25 +314,22 @@ async fn a_member_that_was_removed_while_it_was_down_reports_it_and_can_return()
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_removed_member_reports_it_after_a_restart_and_answers_no_reads() {
+async fn a_removed_member_closes_its_port_again_after_a_restart() {
     let mut cluster = Cluster::start(3);
     let removed = cluster.follower().await;
     let name = cluster.nodes[removed].name.clone();
     cluster.client().put(b"key", b"value").await.unwrap();
     cluster.nodes[removed].wait_for_value("key", b"value").await;
     cluster.kvctl(&["member", "remove", &name]).await.succeeds();
-    for _ in 0..2 {
-        let note = eventually("a note", async || cluster.nodes[removed].status().await?.note).await;
-        assert!(note.contains("a member of its cluster") && note.contains("kvctl member add"), "{note}");
-        let node = &cluster.nodes[removed];
-        let status = node.wait_for_status().await;
-        assert_eq!((status.leader_id, node.applied_value("key").await), (None, None));
-        assert!(cluster.nodes[removed].terminate().await.success());
-        cluster.nodes[removed].start();
-        cluster.nodes[removed].wait_for_status().await;
+    let node = &mut cluster.nodes[removed];
+    for starts in 1..=2 {
+        let has_reported =
+            async || node.log().matches("add it again with kvctl member add").count() >= starts;
+        eventually("the report", async || has_reported().await.then_some(())).await;
+        node.wait_for_closed_port().await;
+        assert!(node.terminate().await.success());
+        node.start();
     }
-    let listed = cluster.kvctl(&["status"]).await.succeeds().out;
-    assert!(listed.contains("not a member"), "{listed}");
 }
 
 #[tokio::test]
@@ -345,8 +337,9 @@ async fn a_removed_member_that_a_new_leader_contacts_stays_removed() {
     let mut cluster = Cluster::start(3);
     let removed = cluster.follower().await;
     let name = cluster.nodes[removed].name.clone();
+    let id = cluster.nodes[removed].wait_for_status().await.node_id;
     cluster.kvctl(&["member", "remove", &name]).await.succeeds();
-    eventually("a note", async || cluster.nodes[removed].status().await?.note).await;
+    cluster.nodes[removed].wait_for_closed_port().await;
     // Restarts both remaining members. The new leader does not know at first that the removal is committed,
     // so it also contacts the removed node.
     let others = [(removed + 1) % 3, (removed + 2) % 3];
@@ -357,13 +350,9 @@ async fn a_removed_member_that_a_new_leader_contacts_stays_removed() {
         status.leader_id.map(|_| status.term)
     })
     .await;
-    eventually("contact from the new leader", async || {
-        (cluster.nodes[removed].status().await?.term >= term).then_some(())
-    })
-    .await;
+    cluster.nodes[removed].wait_for_log(&format!("term={term}")).await;
     let rejoined_message = "this node is a member of its cluster again";
-    let status = cluster.nodes[removed].wait_for_status().await;
-    assert!(status.note.is_some() && !cluster.nodes[removed].log().contains(rejoined_message), "{status:?}");
-    cluster.add_member(removed, &[]).await.succeeds();
+    assert!(!cluster.nodes[removed].log().contains(rejoined_message));
+    cluster.add_member(removed, &["--id", &id]).await.succeeds();
     cluster.nodes[removed].wait_for_log(rejoined_message).await;
 }

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::gateway::fetch;
 use super::store::{put, put_request, range, range_request};
-use super::watches::open;
+use super::watches::watch_from;
 use super::{Cluster, Grpc, eventually, grpc_error};
 
 /// Returns the cluster, and its node numbers with the leader first.
@@ -142,28 +142,19 @@ async fn reads_wait_for_the_first_election_after_a_restart_but_probes_do_not() {
 }
 
 #[tokio::test]
-async fn a_stream_and_its_login_get_a_retryable_error_before_the_first_leader() {
+async fn a_stream_and_its_login_outwait_the_request_timeout_before_the_first_leader() {
     let mut cluster = Cluster::plan(2, &["--request-timeout", "1s"]);
-    cluster.nodes[0].start();
-    cluster.nodes[0].wait_for_status().await;
-    let grpc = Grpc::connect(&cluster.nodes[0].client).await;
-    let failed = open(&grpc).await.next().await.unwrap_err();
-    assert!(failed.code == 14 && failed.text.starts_with("the node belongs to no cluster"), "{failed:?}");
-    let grpc = Grpc::connect(&cluster.nodes[0].client).await.with_header("hasleader", "true".to_owned());
-    let login = grpc
+    let [node, other] = &mut cluster.nodes[..] else { panic!("there are two nodes") };
+    node.start();
+    node.wait_for_status().await;
+    let grpc = Grpc::connect(&node.client).await.with_header("grpc-timeout", "60S".to_owned());
+    let impatient = grpc.with_header("hasleader", "true".to_owned());
+    let login = impatient
         .call::<_, AuthenticateResponse>("etcdserverpb.Auth/Authenticate", AuthenticateRequest::default());
-    assert_eq!(login.await, Err(grpc_error(14, "no leader")));
-}
-
-#[tokio::test]
-async fn a_follower_with_little_memory_returns_the_whole_results_of_the_leader() {
-    let (mut cluster, [_, follower, _]) = start::<3>().await;
-    let grpc = connect_with_little_memory(&mut cluster, follower).await;
-    // The results are small at admission, because the transaction reads its own write.
-    let mut operations = vec![Request::RequestRange(range_request("large", "")); 13];
-    operations[0] = Request::RequestPut(put_request("large", vec![7; 1_000_000]));
-    let success = operations.into_iter().map(|one| RequestOp { request: Some(one) }).collect();
-    let request = TxnRequest { success, ..TxnRequest::default() };
-    let response: TxnResponse = grpc.call("etcdserverpb.KV/Txn", request).await.unwrap();
-    assert!(prost::Message::encoded_len(&response) > 12_000_000);
+    let quorum = async {
+        node.assert_stays_leaderless(Duration::from_secs(2)).await;
+        other.start();
+    };
+    let (login, _created, ()) = tokio::join!(login, watch_from(&grpc, "key", 0), quorum);
+    assert_eq!(login, Err(grpc_error(9, "etcdserver: authentication is not enabled")));
 }

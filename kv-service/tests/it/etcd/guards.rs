@@ -8,14 +8,17 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use kv_client::command::Secret;
 use kv_client::etcd::etcdserverpb::alarm_request::AlarmAction;
 use kv_client::etcd::etcdserverpb::{
     AlarmRequest, AlarmResponse, AlarmType, AuthUserDeleteRequest, AuthUserDeleteResponse, RangeResponse,
     StatusRequest, StatusResponse,
 };
+use kv_client::protocol::Credentials;
 
 use super::Grpc;
-use super::access::{enable_auth, log_in};
+use super::access::enable_auth;
+use super::lifecycle::assert_closes_etcd_connections;
 use super::watches::watch_from;
 use crate::cluster::{Cluster, Node, eventually, free_addresses};
 use crate::lost_quorum::recover;
@@ -319,13 +322,8 @@ async fn a_member_with_other_data_than_the_majority_serves_no_keys_and_harms_no_
     eventually("the stored finding", async || diverged.dir.join("diverged").exists().then_some(())).await;
     diverged.restart_with(&[]);
     diverged.wait_for_status().await;
-    let grpc = Grpc::connect(&diverged.client).await;
-    let read = grpc.call::<_, RangeResponse>("etcdserverpb.KV/Range", requests::get("key")).await;
-    assert_contains(&format!("{read:?}"), &["alarm CORRUPT"]);
-    // The member sheds a client that asks for keys, and this client does not reconnect by itself.
-    let grpc = Grpc::connect(&diverged.client).await;
-    let backup = grpc.call::<_, ()>("etcdserverpb.Maintenance/Snapshot", ()).await.unwrap_err();
-    assert!(backup.code == 9 && backup.text.contains("alarm CORRUPT"), "{backup:?}");
+    assert_closes_etcd_connections(diverged).await;
+    assert_contains(&get(&diverged.client, "/snapshot?stale=true").await, &["400", "alarm CORRUPT"]);
     assert!(!probe_passes(diverged, "/readyz").await && probe_passes(diverged, "/livez").await);
 }
 
@@ -371,9 +369,7 @@ async fn a_killed_node_without_a_leader_has_the_access_rules_that_it_had_applied
     let ann = super::access::token(&grpc, "ann", "ann's").await.unwrap();
     let has_snapshot = async || {
         let options = kv_client::Options {
-            credentials: Some(kv_client::protocol::Credentials::Token(kv_client::command::Secret(
-                ann.clone(),
-            ))),
+            credentials: Some(Credentials::Token(Secret(ann.clone()))),
             ..kv_client::Options::default()
         };
         let address = &cluster.nodes[leader].client;
@@ -387,16 +383,16 @@ async fn a_killed_node_without_a_leader_has_the_access_rules_that_it_had_applied
     cluster.nodes[leader].start();
 
     assert!(probe_passes(&cluster.nodes[leader], "/livez").await);
-    let grpc = Grpc::connect(&cluster.nodes[leader].client).await;
-    let status = async |grpc: &Grpc| {
-        grpc.call::<_, StatusResponse>("etcdserverpb.Maintenance/Status", StatusRequest {}).await
+    let address = &cluster.nodes[leader].client;
+    let is_admitted = async |credentials| {
+        let options = kv_client::Options { credentials: Some(credentials), ..kv_client::Options::default() };
+        kv_client::Client::new([address], options).unwrap().status(address).await.is_ok()
     };
-    status(&log_in(&grpc, "root", "root's").await.unwrap()).await.unwrap();
-    assert_eq!(
-        status(&grpc.with_header("token", ann)).await,
-        Err(super::grpc_error(16, "etcdserver: invalid auth token"))
-    );
-    assert!(log_in(&grpc, "ann", "ann's").await.is_err());
+    let password =
+        |user: &str| Credentials::Password { user: user.to_owned(), password: Secret(format!("{user}'s")) };
+    eventually("root's login", async || is_admitted(password("root")).await.then_some(())).await;
+    assert!(!is_admitted(Credentials::Token(Secret(ann))).await);
+    assert!(!is_admitted(password("ann")).await);
 }
 
 #[tokio::test]

@@ -101,6 +101,12 @@ async fn assert_http2_probe_is_answered(node: &Node) {
     while probe.next_frame().await.expect("the node answers") != HEADERS {}
 }
 
+pub(super) async fn assert_closes_etcd_connections(node: &Node) {
+    assert_eq!(Raw::channel(node).await.next_frame().await, None);
+    assert_eq!(Raw::send(node, JSON_PUT).await.read::<1>().await, None);
+    assert_http2_probe_is_answered(node).await;
+}
+
 /// Starts three members. The first one's snapshot is older than the value `new` of `key`.
 async fn start_aged() -> Cluster {
     let flags = ["--bcrypt-cost=4", "--snapshot-bytes=1MiB", "--snapshot-every=16", "--request-timeout=3s"];
@@ -195,7 +201,7 @@ async fn a_removed_member_closes_its_client_port_until_it_is_added_again() {
     while idle.next_frame().await.unwrap() != GOAWAY {}
     assert_unavailable(renewals.next().await, "not a member");
     assert_unavailable(watch.next().await, "not a member");
-    wait_until_closed(node).await;
+    node.wait_for_closed_port().await;
 
     node.wait_for_log("add it again with kvctl ").await;
     let log = node.log();
@@ -203,10 +209,6 @@ async fn a_removed_member_closes_its_client_port_until_it_is_added_again() {
     cluster.kvctl(&Vec::from_iter(advice.lines().next().unwrap().split(' '))).await.succeeds();
     eventually("the port", async || TcpStream::connect(&node.client).await.ok()).await;
     put(&Grpc::connect(&node.client).await, "key", "again").await;
-}
-
-async fn wait_until_closed(node: &Node) {
-    eventually("the port to close", async || TcpStream::connect(&node.client).await.err()).await;
 }
 
 #[tokio::test]
@@ -219,7 +221,7 @@ async fn a_member_that_was_down_during_its_removal_drops_its_held_clients_and_cl
     node.start();
     eventually("the port", async || TcpStream::connect(&node.client).await.ok()).await;
     assert_eq!(Raw::channel(node).await.next_frame().await, None);
-    wait_until_closed(node).await;
+    node.wait_for_closed_port().await;
 }
 
 #[tokio::test]
@@ -244,9 +246,7 @@ async fn a_member_whose_disk_alone_is_full_takes_no_etcd_clients_until_it_has_sp
     timeout(Duration::from_secs(50), async { tokio::join!(fill, read_until_refused) }).await.unwrap();
 
     assert_unavailable(watch.next().await, "disk is full");
-    assert_eq!(Raw::channel(node).await.next_frame().await, None);
-    assert_eq!(Raw::send(node, JSON_PUT).await.read::<1>().await, None);
-    assert_http2_probe_is_answered(node).await;
+    assert_closes_etcd_connections(node).await;
     assert_eq!(fetch(&node.client, "/readyz", None).await.0, 503);
     node.wait_for_status().await;
 

@@ -13,6 +13,7 @@ use super::queues::lock;
 use super::store::put;
 use super::watches::{add, create, open, values, watch_from};
 use super::{Cluster, Grpc, eventually, grpc_error, start};
+use crate::cluster::free_addresses;
 use crate::metrics::scrape;
 
 const BATCH_SIZE: usize = 4000;
@@ -108,8 +109,13 @@ async fn only_require_leader_streams_end_after_prolonged_leader_loss() {
 
 #[tokio::test]
 async fn a_removed_member_ends_its_streams_and_fails_its_probes() {
-    let (cluster, _) = start().await;
-    let node = &cluster.nodes[cluster.follower().await];
+    let mut cluster = Cluster::plan(3, &[]);
+    let metrics = free_addresses(3);
+    for (node, address) in cluster.nodes.iter_mut().zip(&metrics) {
+        node.start_with(&["--listen-metrics", &format!("http://{address}")]);
+    }
+    let at = cluster.follower().await;
+    let node = &cluster.nodes[at];
     let grpc = Grpc::connect(&node.client).await;
     let id = lease(&grpc).await;
     lock(grpc.clone(), id).await;
@@ -123,6 +129,6 @@ async fn a_removed_member_ends_its_streams_and_fails_its_probes() {
         assert_eq!(ended.map(|error| error.code), Some(14));
     }
     for probe in ["/livez", "/readyz", "/health"] {
-        eventually(probe, async || (fetch(&node.client, probe, None).await.0 == 503).then_some(())).await;
+        eventually(probe, async || (fetch(&metrics[at], probe, None).await.0 == 503).then_some(())).await;
     }
 }
