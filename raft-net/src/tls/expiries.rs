@@ -19,6 +19,8 @@ pub struct Expiry {
     pub subject: String,
     /// The last second in which the certificate is valid.
     pub at: SystemTime,
+    /// The certificate's public key, as a DER-encoded `SubjectPublicKeyInfo`.
+    pub public_key: Vec<u8>,
 }
 
 impl Tls {
@@ -76,8 +78,12 @@ pub fn expiries_in(path: &Path) -> Vec<Expiry> {
 }
 
 fn add(expiries: &mut Vec<Expiry>, path: &Path, certificate: &Certificate) {
-    let expiry =
-        Expiry { path: path.to_owned(), subject: certificate.subject(), at: certificate.not_after() };
+    let expiry = Expiry {
+        path: path.to_owned(),
+        subject: certificate.subject(),
+        at: certificate.not_after(),
+        public_key: certificate.public_key.to_vec(),
+    };
     if !expiries.contains(&expiry) {
         expiries.push(expiry);
     }

@@ -13,7 +13,7 @@ use kv_client::input::arguments::items;
 use kv_client::tls::{NODE_NAME, expiries_in, read_pem};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose,
+    KeyUsagePurpose, PublicKeyData,
 };
 
 use crate::output;
@@ -84,8 +84,7 @@ pub(crate) fn cert(command: CertCommand) -> Result<()> {
             path.display()
         );
     }
-    check_ca(&dir, days)?;
-    let issuer = load_or_create_ca(&dir)?;
+    let issuer = load_or_create_ca(&dir, days)?;
     let mut params = params(&name, alt_names, days)?;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = usages;
@@ -95,19 +94,23 @@ pub(crate) fn cert(command: CertCommand) -> Result<()> {
     save(&dir, &name, &params.signed_by(&key, &issuer)?.pem(), &key)
 }
 
-/// Checks that the CA in `dir`, if any, has not expired, and warns if it expires within `days`. The CA must be named
-/// [`CA_NAME`], because new certificates always give that name as their issuer.
-fn check_ca(dir: &Path, days: u32) -> Result<()> {
-    let [path, _] = cert_and_key_paths(dir, CA_FILE_STEM);
-    let certificates = expiries_in(&path);
+/// Checks that `key` belongs to a CA in the file at `path`, which holds two CAs during a rotation. That CA must not have
+/// expired, and gets a warning if it expires within `days`. It must be named [`CA_NAME`], because new certificates
+/// always give that name as their issuer.
+fn check_ca(path: &Path, key: &KeyPair, days: u32) -> Result<()> {
+    let mut certificates = expiries_in(path);
     let path = printable(&path.to_string_lossy()).into_owned();
+    certificates.retain(|ca| ca.public_key == key.subject_public_key_info());
+    ensure!(
+        !certificates.is_empty(),
+        "{path} is missing, or has no certificate for the {CA_FILE_STEM}-key.pem beside it: copy both files of the \
+         current CA into this directory, or use that CA's --dir"
+    );
     let kvctl_cas = certificates.iter().filter(|ca| ca.subject == format!("CN={CA_NAME}"));
     let Some(expiry) = kvctl_cas.map(|ca| ca.at).max() else {
-        ensure!(
-            certificates.is_empty(),
+        bail!(
             "{path} is not a CA created by kvctl: sign with the tool that created it, or choose another --dir"
         );
-        return Ok(());
     };
     let Ok(remaining) = expiry.duration_since(SystemTime::now()) else {
         bail!(
@@ -123,13 +126,17 @@ fn check_ca(dir: &Path, days: u32) -> Result<()> {
     Ok(())
 }
 
-fn load_or_create_ca(dir: &Path) -> Result<Issuer<'static, KeyPair>> {
+fn load_or_create_ca(dir: &Path, days: u32) -> Result<Issuer<'static, KeyPair>> {
     let mut params = params(CA_NAME, Vec::new(), CA_DAYS)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let [certificate, path] = cert_and_key_paths(dir, CA_FILE_STEM);
     let key = match read_pem(&path) {
-        Ok(pem) => KeyPair::from_pem(&pem).with_context(|| path.display().to_string())?,
+        Ok(pem) => {
+            let key = KeyPair::from_pem(&pem).with_context(|| path.display().to_string())?;
+            check_ca(&certificate, &key, days)?;
+            key
+        }
         Err(error) if error.kind() == ErrorKind::NotFound => {
             ensure!(
                 !certificate.exists(),
@@ -178,6 +185,27 @@ fn save(dir: &Path, name: &str, certificate: &str, key: &KeyPair) -> Result<()> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn issue(dir: &Path, name: &str) -> Result<()> {
+        cert(CertCommand::Client { common: Common { name: name.to_owned(), dir: dir.to_owned(), days: 1 } })
+    }
+
+    #[test]
+    fn only_the_key_of_a_certificate_in_the_ca_file_signs() {
+        let old = tempfile::tempdir().unwrap();
+        let new = tempfile::tempdir().unwrap();
+        issue(old.path(), "first").unwrap();
+        issue(new.path(), "first").unwrap();
+        let ca = old.path().join("ca.pem");
+        let new_ca = read_pem(&new.path().join("ca.pem")).unwrap();
+        std::fs::write(&ca, new_ca.clone() + &read_pem(&ca).unwrap()).unwrap();
+        issue(old.path(), "during").unwrap();
+        std::fs::write(&ca, new_ca).unwrap();
+        let refusal = issue(old.path(), "after").unwrap_err().to_string();
+        assert!(refusal.contains("no certificate for the ca-key.pem"), "{refusal}");
+        std::fs::copy(new.path().join("ca-key.pem"), old.path().join("ca-key.pem")).unwrap();
+        issue(old.path(), "after").unwrap();
+    }
 
     #[test]
     fn an_expired_or_foreign_ca_is_rejected() {
