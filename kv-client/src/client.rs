@@ -139,6 +139,10 @@ impl Client {
     /// # Errors
     /// The reason why the node did not respond.
     pub async fn report(&self, address: &str) -> Result<NodeReport, NodeError> {
+        if self.withholds_password_from(address) {
+            // The member list may lift the restriction. If it does not, the connection attempt below says so.
+            drop(self.members().await);
+        }
         let node = self.cluster.node_at(address);
         let result = self.send(&node, &Body::Status, Deadline::after(self.deadline)).await;
         let status = result.map_err(|failed| failed.problem).and_then(|response| {
@@ -154,7 +158,16 @@ impl Client {
     /// [`Error::NotApplied`]: no node responded in time.
     pub async fn members(&self) -> Result<Vec<Member>, Error> {
         let members = self.call(&mut self.attempts(), &Body::Members, &Bytes::new(), decode::members).await?;
+        self.cluster.compare_endpoints(&members.value);
         Ok(members.value)
+    }
+
+    /// Whether the client keeps its password from this address, as [`Options::credentials`] describes. Only a
+    /// [member list](Self::members) can lift the restriction.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn withholds_password_from(&self, address: &str) -> bool {
+        self.cluster.withholds_password_from(address)
     }
 
     /// Closes the session. First waits until the leases of dropped `Lease` guards are revoked, and until the

@@ -39,7 +39,8 @@ pub struct Options {
     /// Whether serializable reads fail over to the next endpoint when an endpoint is down or hung. Without this option
     /// they all go to the first endpoint, so the revision they see never decreases unless that node restarts.
     pub serializable_anywhere: bool,
-    /// The credentials of the client, if the cluster requires them.
+    /// The credentials of the client, if the cluster requires them. Without TLS, a password goes only to the
+    /// endpoints, unless the members advertise all of them. Followers then forward the client's writes.
     pub credentials: Option<Credentials>,
 }
 

@@ -58,6 +58,11 @@ pub trait Connector: Send + Sync + 'static {
         _ = address;
         self.connect(resolved).await
     }
+
+    /// Whether the streams are encrypted, so that a password may be sent to any address.
+    fn is_encrypted(&self) -> bool {
+        false
+    }
 }
 
 #[async_trait]
@@ -72,6 +77,10 @@ impl Connector for Arc<dyn Connector> {
 
     async fn connect_resolved(&self, address: &str, resolved: &str) -> io::Result<BoxStream> {
         (**self).connect_resolved(address, resolved).await
+    }
+
+    fn is_encrypted(&self) -> bool {
+        (**self).is_encrypted()
     }
 }
 

@@ -94,6 +94,10 @@ impl<C: Connector> Connector for TlsConnector<C> {
     async fn connect_resolved(&self, address: &str, resolved: &str) -> io::Result<BoxStream> {
         self.encrypt(self.inner.connect_resolved(address, resolved).await?, address).await
     }
+
+    fn is_encrypted(&self) -> bool {
+        true
+    }
 }
 
 impl<C: Connector> TlsConnector<C> {

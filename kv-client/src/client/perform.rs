@@ -272,8 +272,9 @@ impl Client {
             Problem::Refused(Refusal::NotLeader { leader: Some(leader) })
                 if !self.cluster.options().endpoints_only =>
             {
-                let next = self.route_to(leader, node, attempts.deadline).await;
-                attempts.round.set_leader_hint(next);
+                if let Some(next) = self.route_to(leader, node, attempts.deadline).await {
+                    attempts.round.set_leader_hint(next);
+                }
             }
             Problem::Refused(Refusal::NotLeader { .. }) if self.cluster.options().endpoints_only => {
                 attempts.round.record_timeout(node)

@@ -35,19 +35,34 @@ impl Client {
         self.cluster.allow_relays();
     }
 
-    /// Returns the node for the next attempt, after `follower` has redirected a call to `leader`.
-    pub(super) async fn route_to(&self, leader: &Leader, follower: &Node, deadline: Deadline) -> Arc<Node> {
-        let direct = self.cluster.redirect_target(leader);
-        if !self.cluster.allows_relays() {
-            return direct;
+    /// Returns the node for the next attempt, after `follower` has redirected a call to `leader`. Returns `None` if
+    /// the leader must not get the password, and the follower cannot relay.
+    pub(super) async fn route_to(
+        &self,
+        leader: &Leader,
+        follower: &Node,
+        deadline: Deadline,
+    ) -> Option<Arc<Node>> {
+        // A redirect can overtake the first member list, which decides where the password may go.
+        if self.cluster.withholds_password_from(&leader.client_address)
+            && let Some(connection) = follower.open_connection()
+        {
+            drop(timeout_at(deadline.ends_at, self.cluster.discover(&connection)).await);
         }
+        let direct = self.cluster.redirect_target(leader);
+        let is_connected = || direct.as_ref().is_some_and(|direct| direct.has_id(leader.id));
         let round_trip = follower.open_connection().map_or(Duration::ZERO, |open| open.round_trip());
-        let connect_deadline = deadline
-            .ends_at
-            .min(Instant::now() + DIRECT_CONNECT_TIMEOUT + FIRST_REQUEST_ROUND_TRIPS * round_trip);
+        if let Some(node) = &direct {
+            if !self.cluster.allows_relays() {
+                return direct;
+            }
+            let connect_deadline = deadline
+                .ends_at
+                .min(Instant::now() + DIRECT_CONNECT_TIMEOUT + FIRST_REQUEST_ROUND_TRIPS * round_trip);
+            drop(timeout_at(connect_deadline, node.connection(&self.cluster)).await);
+        }
         // Check the node ID, because another node may be listening at the leader's address.
-        drop(timeout_at(connect_deadline, direct.connection(&self.cluster)).await);
-        if direct.has_id(leader.id) {
+        if is_connected() {
             return direct;
         }
         let relay = follower.relay();
@@ -55,11 +70,11 @@ impl Client {
         let confirmed = timeout_at(deadline.ends_at, self.confirm_leader(&relay, timeout)).await;
         let confirmed_leader = confirmed.ok().flatten().and_then(|status| status.leader_id);
         // Recheck the direct connection, which may have opened in the meantime.
-        if confirmed_leader != Some(format!("{:016x}", leader.id)) || direct.has_id(leader.id) {
+        if confirmed_leader != Some(format!("{:016x}", leader.id)) || is_connected() {
             return direct;
         }
         self.cluster.record_success(&relay, true);
-        relay
+        Some(relay)
     }
 
     /// Sends a linearizable read to `node`, and then requests its status. Each request takes at most `timeout`.

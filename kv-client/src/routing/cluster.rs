@@ -19,7 +19,7 @@ use crate::connection::deadline::Deadline;
 use crate::connection::timeouts::Timeouts;
 use crate::error::{NoEndpoints, NodeError, Problem};
 use crate::options::Options;
-use crate::protocol::{Answer, Body, Leader, Member, Welcome};
+use crate::protocol::{Answer, Body, Credentials, Leader, Member, Welcome};
 use raft_net::connector::Connector;
 
 /// The nodes of the cluster that the client knows. All callers of a client share this list.
@@ -31,6 +31,8 @@ pub(crate) struct Cluster {
     node_found: Notify,
     /// Whether the client may reach the leader through a follower. See `client::relay`.
     allows_relays: AtomicBool,
+    /// Whether a member list has contained every endpoint. See [`Cluster::withholds_password_from`].
+    are_endpoints_advertised: Arc<AtomicBool>,
 }
 
 #[derive(Debug)]
@@ -67,13 +69,15 @@ impl Cluster {
             view: Mutex::new(view),
             node_found: Notify::new(),
             allows_relays: AtomicBool::new(false),
+            are_endpoints_advertised: Arc::default(),
         }
     }
 
     /// Returns a new `Cluster` with the same endpoints and options, which opens its own connections.
     pub(crate) fn with_own_connections(&self) -> Self {
         let nodes = self.endpoints().iter().map(|node| Node::new(node.address())).collect();
-        let cluster = Self::from_nodes(nodes, self.options.clone(), Arc::clone(&self.connector));
+        let mut cluster = Self::from_nodes(nodes, self.options.clone(), Arc::clone(&self.connector));
+        cluster.are_endpoints_advertised = Arc::clone(&self.are_endpoints_advertised);
         cluster.view().cluster_id = self.view().cluster_id;
         cluster
     }
@@ -105,6 +109,24 @@ impl Cluster {
 
     pub(crate) fn allows_relays(&self) -> bool {
         self.allows_relays.load(Ordering::Relaxed)
+    }
+
+    /// Whether connecting to `address` could expose the password. An endpoint that no member advertises may be a
+    /// tunnel, and the advertised addresses would bypass it.
+    pub(crate) fn withholds_password_from(&self, address: &str) -> bool {
+        matches!(self.options.credentials, Some(Credentials::Password { .. }))
+            && !self.connector.is_encrypted()
+            && !self.are_endpoints_advertised.load(Ordering::Relaxed)
+            && self.endpoints().iter().all(|endpoint| endpoint.address() != address)
+    }
+
+    /// Lifts [`Self::withholds_password_from`] for good if `members` advertise every endpoint.
+    pub(crate) fn compare_endpoints(&self, members: &[Member]) {
+        let is_advertised =
+            |node: &Arc<Node>| members.iter().any(|member| member.client_address == node.address());
+        if self.endpoints().iter().all(is_advertised) {
+            self.are_endpoints_advertised.store(true, Ordering::Relaxed);
+        }
     }
 
     pub(crate) fn connector(&self) -> &dyn Connector {
@@ -206,16 +228,19 @@ impl Cluster {
 
     /// Returns the node for the leader named in a redirect, and adds the node to the list if needed. Matches
     /// by node id before address, because the client may be connected to the leader under another address.
-    pub(crate) fn redirect_target(&self, leader: &Leader) -> Arc<Node> {
+    /// Returns `None` if the leader's address must not get the password.
+    pub(crate) fn redirect_target(&self, leader: &Leader) -> Option<Arc<Node>> {
+        let is_withheld = self.withholds_password_from(&leader.client_address);
         let mut view = self.view();
         let by_id = view.nodes.iter().find(|node| node.has_id(leader.id));
         let by_address = || view.nodes.iter().find(|node| node.address() == leader.client_address);
         let known = by_id.or_else(by_address).map(Arc::clone);
-        known.unwrap_or_else(|| {
-            let node = Node::new(&leader.client_address);
-            view.nodes.push(Arc::clone(&node));
-            node
-        })
+        if known.is_some() || is_withheld {
+            return known;
+        }
+        let node = Node::new(&leader.client_address);
+        view.nodes.push(Arc::clone(&node));
+        Some(node)
     }
 
     /// Checks that a node belongs to the same cluster as the client.
@@ -244,7 +269,9 @@ impl Cluster {
     pub(crate) async fn discover(&self, connection: &Connection) {
         let timeouts = Timeouts::extensible(Deadline::after(self.options.attempt_timeout));
         let result = connection.call(None, &Body::Members, &Bytes::new(), &timeouts).await;
-        if let Ok((Answer::Members(members), _)) = result.map(|response| response.value) {
+        if let Ok((Answer::Members(mut members), _)) = result.map(|response| response.value) {
+            self.compare_endpoints(&members);
+            members.retain(|member| !self.withholds_password_from(&member.client_address));
             self.update_nodes(&members);
         }
     }

@@ -1,5 +1,6 @@
 //! The connection to one node. The client opens the connection when a request needs it.
 
+use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
@@ -136,6 +137,10 @@ async fn dial(node: Arc<Node>, cluster: Arc<Cluster>, result: watch::Sender<Opti
 }
 
 async fn connect(node: &Node, cluster: &Arc<Cluster>) -> DialResult {
+    if cluster.withholds_password_from(node.address()) {
+        let reason = "without TLS, the password goes only to the given endpoints, unless the members advertise all of them";
+        return Err(Problem::Unreachable(Arc::new(io::Error::new(io::ErrorKind::PermissionDenied, reason))));
+    }
     let options = cluster.options();
     let connect_timeout = options.connect_timeout;
     let open = async {

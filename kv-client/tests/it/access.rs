@@ -1,11 +1,15 @@
-//! Tests what `kvctl` says about slow logins, an unfinished `user add`, and missing authentication.
+//! Tests what `kvctl` says about slow logins, an unfinished `user add`, and missing authentication, and where a
+//! password is sent.
 
+use std::io;
 use std::time::Duration;
 
-use kv_client::command::AccessError;
-use kv_client::protocol::{Body, Refusal};
+use async_trait::async_trait;
+use kv_client::command::{AccessError, Secret};
+use kv_client::protocol::{Body, Credentials, Refusal};
+use kv_client::{BoxStream, Client, Connector, Options};
 
-use crate::fake::Action;
+use crate::fake::{Action, Fake};
 use crate::kvctl::{Run, TestBed};
 
 fn run_as_root(bed: &TestBed, command: &[&str]) -> Run {
@@ -100,5 +104,48 @@ fn checklist_notes_state_only_what_is_known_and_keep_the_verdict() {
         assert!(output.contains("Note: TLS is off") && !output.contains("backup"), "{output}");
         assert_eq!(output.contains("Note: authentication is off"), !is_enabled, "{output}");
         assert!(output.ends_with("\nNo problem found on 3 nodes.\n"), "{output}");
+    }
+}
+
+fn with_password() -> Options {
+    let credentials =
+        Credentials::Password { user: "root".to_owned(), password: Secret("secret".to_owned()) };
+    Options { credentials: Some(credentials), ..Options::default() }
+}
+
+/// Reaches the follower `n1` at the address `tunnel`.
+struct Tunnel {
+    fake: Fake,
+    is_encrypted: bool,
+}
+
+#[async_trait]
+impl Connector for Tunnel {
+    async fn connect(&self, address: &str) -> io::Result<BoxStream> {
+        self.fake.connect(if address == "tunnel" { "n1" } else { address }).await
+    }
+
+    fn is_encrypted(&self) -> bool {
+        self.is_encrypted
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_password_reaches_other_members_with_tls_or_advertised_endpoints() {
+    for (endpoints, is_encrypted, is_reached) in [
+        (&["n1"][..], false, true),
+        (&["tunnel"], true, true),
+        (&["tunnel"], false, false),
+        (&["n1", "tunnel"], false, false),
+    ] {
+        let fake = Fake::three();
+        let client = || {
+            let tunnel = Tunnel { fake: fake.clone(), is_encrypted };
+            Client::with_connector(endpoints, with_password(), tunnel).unwrap()
+        };
+        assert_eq!(client().status("n2").await.is_ok(), is_reached, "{endpoints:?}");
+        // The fake follower cannot forward, so only a direct connection to the leader succeeds.
+        assert_eq!(client().put("k", "v").await.is_ok(), is_reached, "{endpoints:?}");
+        assert_eq!(fake.state().dials.iter().any(|node| *node != 1), is_reached, "{endpoints:?}");
     }
 }

@@ -117,8 +117,12 @@ impl<'a> Reader<'a> {
         };
         let from_members = async {
             sleep(MEMBERS_DELAY).await;
-            let members = self.client.members().await.ok().filter(|members| !members.is_empty())?;
-            let nodes: Vec<_> = members.into_iter().map(|member| member.client_address).collect();
+            let members = self.client.members().await.ok()?;
+            let mut nodes: Vec<_> = members.into_iter().map(|member| member.client_address).collect();
+            nodes.retain(|node| !self.client.withholds_password_from(node));
+            if nodes.is_empty() {
+                return None;
+            }
             race(&nodes).await.ok()
         };
         tokio::select! {

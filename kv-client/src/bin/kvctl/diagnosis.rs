@@ -43,13 +43,15 @@ impl StatusResult {
     }
 }
 
-/// Whether a member responded at its own client address. `TimedOut` and `Unreachable` mean that it did not, but its
+/// Whether a member responded at its own client address. The other variants mean that it did not, but its
 /// status was obtained at another address or through another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reachability {
     Direct,
     TimedOut,
     Unreachable,
+    /// The address was not tried, because it must not get the password.
+    Withheld,
 }
 
 /// Returns the status of the leader with the latest term.
@@ -72,6 +74,7 @@ pub(crate) fn reachability_note(nodes: &[StatusResult]) -> Option<String> {
     let symptoms = [
         (Reachability::Unreachable, "are unreachable from this machine (for example, behind a port-forward)"),
         (Reachability::TimedOut, "did not answer this machine in time (try a longer --timeout)"),
+        (Reachability::Withheld, "were not tried, because without TLS the password goes only to --endpoints"),
     ];
     let mut notes = Vec::new();
     for (reachability, symptom) in symptoms {

@@ -115,7 +115,10 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
             output::message(format_args!("Note: {problem}\n"))?;
         }
     }
-    let live_endpoint = after.iter().find(|node| node.status.is_ok()).map(|node| node.address.clone());
+    let live_endpoint = after
+        .iter()
+        .find(|node| node.status.is_ok() && node.reachability != Reachability::Withheld)
+        .map(|node| node.address.clone());
     let reported = reported_problems(&after);
     let notes = checklist::notes(client, global, &after).await;
     let nodes = pair_samples(before, after, &local_clock_ms);

@@ -161,8 +161,13 @@ impl<'a> Survey<'a> {
             let Some(report) = self.report_of(&member) else { continue };
             let address = member.client_address;
             let timed_out = self.nodes.iter().any(|node| node.address == address && has_timed_out(node));
-            let reach =
-                if timed_out && !is_forwarded { Reachability::TimedOut } else { Reachability::Unreachable };
+            let reach = if self.client.withholds_password_from(&address) {
+                Reachability::Withheld
+            } else if timed_out && !is_forwarded {
+                Reachability::TimedOut
+            } else {
+                Reachability::Unreachable
+            };
             if !self.global.endpoints.contains(&address) {
                 self.nodes.retain(|node| node.address != address || node.status.is_ok());
             }

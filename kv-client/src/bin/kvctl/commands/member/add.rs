@@ -343,6 +343,13 @@ impl NewNode {
     /// [`STARTUP_TIMEOUT`]. A very short or long `--timeout` shortens or extends that period. With `--id`, the node
     /// need not be running, so there is no retry.
     async fn fetch_status(&self, client: &Client, global: &Global) -> Result<NodeStatus, NodeError> {
+        let mut client = client.clone();
+        if client.withholds_password_from(&self.client) {
+            // A new node has no users yet, so it reports its status without a login.
+            let mut anonymous = global.clone();
+            anonymous.login.credentials = None;
+            client = crate::clients::connect(&anonymous, false).unwrap_or(client);
+        }
         let deadline = Instant::now() + STARTUP_TIMEOUT.max(global.grace()).min(global.timeout);
         loop {
             match client.status(&self.client).await {
