@@ -72,7 +72,7 @@ fn a_script_has_the_same_effect_however_it_is_saved() {
     for script in encodings("put a \\\n  é\nput b 'two\nlines'\n") {
         let bed = TestBed::new();
         bed.run_with(&["shell"], &script).exits_with(0);
-        bed.run(&["get", "--prefix", ""]).prints("a\té\nb\ttwo\nlines\n");
+        bed.run(&["get", "--prefix", ""]).prints("a\té\nb\ttwo\\nlines\n");
     }
 }
 
@@ -81,7 +81,7 @@ fn a_value_keeps_its_byte_order_mark_and_its_line_ends() {
     let bed = TestBed::new();
     for value in encodings("a\nb\n") {
         bed.run_with(&["put", "input", "-"], &value).exits_with(0);
-        bed.run(&["put", "file", &format!("@{}", bed.file("value", &value))]).exits_with(0);
+        bed.run(&["put", "file", "--file", &bed.file("value", &value)]).exits_with(0);
         assert_eq!([bed.value(b"input").unwrap(), bed.value(b"file").unwrap()], [&value[..]; 2]);
     }
     bed.run_with(&["shell"], b"put script 'a\r\nb'\n").exits_with(0);
@@ -110,7 +110,7 @@ fn a_boolean_variable_takes_the_usual_words() {
 fn a_tilde_means_the_home_directory() {
     let bed = TestBed::new();
     bed.file("value", "1");
-    run_with_home(&bed, &["put", "a", "@~/value"], &[]).exits_with(0);
+    run_with_home(&bed, &["put", "a", "--file=~/value"], &[]).exits_with(0);
     run_with_home(&bed, &["export", "~/out"], &[]).exits_with(0);
     assert_eq!(fs::read_to_string(bed.path("out")).unwrap(), "{\"key\":\"a\",\"value\":\"1\"}\n");
     run_with_home(&bed, &["cert", "client", "c", "--dir=~/certs"], &[]).exits_with(0);

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a helper that fails is a failed test")]
 
 mod access;
+mod arguments;
 mod compat;
 mod deadlines;
 mod failover;

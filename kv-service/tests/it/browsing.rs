@@ -83,7 +83,7 @@ async fn a_restricted_user_gets_no_trace_of_other_keys() {
     cluster.kvctl(&["ls"]).await.fails(7, &[]);
 
     let root = users::login_args(&cluster, "root").join(" ");
-    output(&cluster, &format!("del --prefix  {root}")).await;
+    output(&cluster, &format!("del --all {root}")).await;
     let deleted = output(&cluster, &format!("history --prefix  --limit 1 -o json {ann}")).await;
     assert!(deleted.contains(r#""count":2"#) && deleted.contains(r#""undo":null"#), "{deleted}");
 }

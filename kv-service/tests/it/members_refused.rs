@@ -40,14 +40,13 @@ async fn a_second_change_is_refused_while_the_first_one_is_in_progress() {
     let cluster = Cluster::start_with(3, &["--election-timeout", "4s"]);
     let leader = cluster.leader().await;
     let followers = [(leader + 1) % 3, (leader + 2) % 3];
-    let endpoint = cluster.nodes[leader].client.clone();
     let before = cluster.nodes[leader].wait_for_status().await.log.last_index;
     let removed_id = cluster.nodes[followers[0]].wait_for_status().await.node_id;
     let remove = vec![MemberChange::Remove { id: u64::from_str_radix(&removed_id, 16).unwrap() }];
     let client = cluster.nodes[leader].direct_client();
     followers.iter().for_each(|&at| cluster.nodes[at].signal(Signal::STOP));
     let ghost = ["--peer", "127.0.0.1:1", "--client", "127.0.0.1:1", "--id", "00000000000000ab", "--learner"];
-    let add = [&["-e", &endpoint, "--timeout", "500ms", "member", "add", "ghost"][..], &ghost].concat();
+    let add = [&["--timeout", "500ms", "member", "add", "ghost"][..], &ghost].concat();
     let (first, ()) = tokio::join!(client.change_members(remove, false), async {
         eventually("the first change", async || {
             (cluster.nodes[leader].status().await?.log.last_index > before).then_some(())
@@ -85,7 +84,8 @@ async fn an_invalid_change_is_refused_with_its_reason() {
     let foreign = ["member", "add", "n1", "--peer", peer, "--client", client];
     cluster.kvctl(&foreign).await.fails(1, &["belongs to cluster", "cannot add the node"]);
     let both = format!("{},{client}", cluster.nodes[0].client);
-    let status = cluster.kvctl(&["-e", &both, "status"]).await;
+    let status = crate::cluster::kvctl().args(["-e", &both, "--timeout", "20s", "status"]).output().unwrap();
+    let status = crate::operator::CommandOutput::new(status, std::time::Duration::ZERO);
     assert!(status.out.contains("other cluster"), "{status:?}");
     status.fails(1, &["belong to another cluster: "]);
     assert_eq!(cluster.voters().await, ["n1"]);

@@ -310,3 +310,14 @@ async fn a_backup_omits_the_token_signing_key() {
         assert_eq!(std::os::unix::fs::MetadataExt::mode(&dir.metadata().unwrap()) & 0o777, 0o700);
     }
 }
+
+#[tokio::test]
+async fn a_role_gets_and_loses_every_key_with_all() {
+    let cluster = Cluster::start(1);
+    let run = async |line: &str| cluster.kvctl(&line.split(' ').collect::<Vec<_>>()).await.succeeds().out;
+    run("role add app").await;
+    run("role allow app read --all").await;
+    assert!(run("role list").await.contains("--all"));
+    run("role forbid app --all").await;
+    assert!(run("role list").await.contains("nothing"));
+}

@@ -1,5 +1,6 @@
 //! Tests watches on real clusters.
 
+use std::process::Stdio;
 use std::time::Duration;
 
 use futures_util::{FutureExt, TryStreamExt};
@@ -7,10 +8,11 @@ use kv_client::command::{KeyRange, Keys, Operation, Transaction};
 use kv_client::protocol::Refusal;
 use kv_client::{Cause, Client, Error, Problem, Update};
 use rustix::process::Signal;
-use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::io::{AsyncBufReadExt, BufReader, Lines};
+use tokio::process::{Child, ChildStdout};
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::{Cluster, WAIT_TIMEOUT, env_number, eventually, kvctl};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, env_number, eventually, kvctl, touch};
 use crate::load::Load;
 use crate::slow;
 
@@ -133,24 +135,57 @@ async fn timed_a_watch_leaves_a_node_whose_disk_hangs() {
     assert_eq!(next(&mut watch).await.revision, revision);
 }
 
-#[tokio::test]
-#[ignore = "timed: must run alone"]
-async fn timed_watch_exec_passes_values_of_any_length() {
-    let cluster = Cluster::start(1);
-    for length in [1_000_000, 2] {
-        cluster.client().put("k", "x".repeat(length)).await.unwrap();
-        cluster.client().delete("k").await.unwrap();
-    }
+/// Starts `kvctl watch k` at the first write, and returns it with the lines of its output.
+fn watch_exec(cluster: &Cluster, flags: &[&str]) -> (Child, Lines<BufReader<ChildStdout>>) {
     let mut watch = tokio::process::Command::from(kvctl());
-    watch.args(["-e", &cluster.nodes[0].client, "watch", "k", "--rev", "2"]);
-    watch
-        .args(["--only-puts", "--exec", "echo $(wc -c) ${KV_VALUE-unset}"])
-        .stdout(std::process::Stdio::piped());
-    let mut watch = watch.kill_on_drop(true).spawn().unwrap();
-    let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
-    for expected in ["1000000 unset", "2 xx"] {
-        assert_eq!(timeout(TIMEOUT, lines.next_line()).await.unwrap().unwrap().as_deref(), Some(expected));
+    watch.args(["-e", &cluster.nodes[0].client, "watch", "k", "--rev", "2"]).args(flags);
+    let mut watch = watch.stdout(Stdio::piped()).kill_on_drop(true).spawn().expect("kvctl starts");
+    let lines = BufReader::new(watch.stdout.take().expect("it is piped")).lines();
+    (watch, lines)
+}
+
+async fn next_line(lines: &mut Lines<BufReader<ChildStdout>>) -> Option<String> {
+    timeout(WAIT_TIMEOUT, lines.next_line()).await.expect("a line or the end").expect("text")
+}
+
+#[tokio::test]
+async fn watch_exec_never_runs_without_its_value() {
+    for value in ["x".repeat(1_000_000), "a\0b".to_owned()] {
+        let cluster = Cluster::start(1);
+        cluster.client().put("k", "x".repeat(100_000)).await.unwrap();
+        cluster.client().put("k", &value).await.unwrap();
+        let (mut watch, mut lines) = watch_exec(&cluster, &["--exec", "echo ${#KV_VALUE}"]);
+        assert_eq!(next_line(&mut lines).await.unwrap(), "100000");
+        assert_eq!(next_line(&mut lines).await, None);
+        assert_eq!(watch.wait().await.unwrap().code(), Some(1));
+
+        let (_watch, mut lines) = watch_exec(&cluster, &["--stdin-only", "--exec", "wc -c"]);
+        assert_eq!(next_line(&mut lines).await.unwrap(), "100000");
+        assert_eq!(next_line(&mut lines).await.unwrap(), value.len().to_string());
+        let unset = ["watch", "k", "--stdin-only", "--exec", "echo $KV_VALUE"];
+        cluster.kvctl(&unset).await.fails(2, &["leaves KV_VALUE unset"]);
     }
+}
+
+#[tokio::test]
+async fn watch_exec_survives_a_compaction_while_its_command_runs() {
+    let cluster = Cluster::start(1);
+    let client = cluster.client();
+    client.put("k", "one").await.unwrap();
+    let go = cluster.scratch().join("go");
+    let command = format!("echo $KV_VALUE; until [ -e {} ]; do sleep 0.1; done", go.display());
+    let (_watch, mut lines) = watch_exec(&cluster, &["--exec", &command]);
+    assert_eq!(next_line(&mut lines).await.unwrap(), "one");
+    eventually("a waiting poll", async || {
+        let top = cluster.kvctl(&["top", "-o", "json"]).await.succeeds().out;
+        top.contains(r#""watches":1"#).then_some(())
+    })
+    .await;
+    client.put("other", "1").await.unwrap();
+    client.compact(client.put("other", "2").await.unwrap().revision).await.unwrap();
+    touch(&go);
+    client.put("k", "two").await.unwrap();
+    assert_eq!(next_line(&mut lines).await.unwrap(), "two");
 }
 
 /// Watches all keys up to revision `last`, which is 0 until the writes have finished.

@@ -8,7 +8,7 @@ use clap::CommandFactory;
 use clap::error::ErrorKind;
 
 use crate::cli::Cli;
-use crate::{etcdctl, invocation};
+use crate::{etcdctl, invocation, value};
 
 /// Parses the command line, exiting on a usage error.
 pub(crate) fn parse(mut args: Vec<OsString>) -> Cli {
@@ -18,6 +18,10 @@ pub(crate) fn parse(mut args: Vec<OsString>) -> Cli {
     let command = command.mut_args(invocation::repeatable);
     let (mut cli, matches) =
         crate::parse::parse_with::<Cli>(command, args.clone()).unwrap_or_else(|error| error.exit());
+    if let Err(problem) = invocation::check_address_lists(&args) {
+        Cli::command().error(ErrorKind::ArgumentConflict, problem).exit();
+    }
+    cli.global.literal_operands = value::count_literals(&args);
     if let Some(user) = &mut cli.global.login.user {
         invocation::keep_password(user, &args);
     }

@@ -35,8 +35,9 @@ pub(crate) fn warnings(matches: &ArgMatches) -> Vec<String> {
         "txn" => warn(has("or_else") && !has("conditions"), "--else", "without --if"),
         "watch" => warn(has("exec") && output.is_some(), "--output", "with --exec"),
         "elect" => {
-            warn(has("ttl") && !has("value"), "--ttl", "without a value");
-            warn(is_json && has("value"), "--output json", "with a value");
+            let has_value = has("value") || has("file");
+            warn(has("ttl") && !has_value, "--ttl", "without a value");
+            warn(is_json && has_value, "--output json", "with a value");
         }
         "member" => warn(has("wait") && has("learner"), "--wait", "with --learner"),
         "import" => {

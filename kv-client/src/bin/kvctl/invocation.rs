@@ -1,16 +1,16 @@
 //! Reconstructs the connection options, so that commands suggested in messages reach the same cluster.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches};
 use kv_client::escape::shell_bytes;
-use kv_client::input::arguments::without_return;
+use kv_client::input::arguments::{items, without_return};
 use kv_client::tls::Servers;
 
-use crate::options::Global;
+use crate::options::{Global, parse_endpoint};
 
 const SWITCHES: [&str; 3] = ["etcdctl", "endpoints_only", "tls_verify_host"];
 const OPTIONS: [&str; 7] = ["endpoints", "tls_ca", "tls_cert", "tls_key", "user", "password_file", "timeout"];
@@ -41,6 +41,36 @@ pub(crate) fn repeatable(option: Arg) -> Arg {
     }
     let id = option.get_id().clone();
     option.overrides_with(id)
+}
+
+/// Refuses a repeated option with different addresses, which may belong to different clusters. Scans the raw
+/// arguments, because clap drops a global option before the subcommand if another one follows the subcommand.
+pub(crate) fn check_address_lists(args: &[OsString]) -> Result<(), String> {
+    let words: Vec<_> =
+        args.iter().take_while(|word| *word != "--").map(|word| word.to_string_lossy()).collect();
+    for names in [&["--endpoints", "-e"][..], &["--from-etcd"]] {
+        let mut lists = Vec::new();
+        for (index, word) in words.iter().enumerate() {
+            match names.iter().find_map(|name| word.strip_prefix(name)) {
+                Some("") => lists.extend(words.get(index + 1).map(|list| &**list)),
+                Some(rest) if rest.starts_with('=') => lists.push(&rest[1..]),
+                Some(rest) if !word.starts_with("--") => lists.push(rest),
+                _ => {}
+            }
+        }
+        if let Some(other) = lists.iter().find(|list| addresses(list) != addresses(lists[0])) {
+            return Err(format!(
+                "{} is given twice, as {:?} and as {other:?}: give one comma-separated list, and check whether an \
+                 alias adds the other",
+                names[0], lists[0]
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn addresses(list: &str) -> BTreeSet<String> {
+    items(list.split(',')).into_iter().map(|address| parse_endpoint(&address).unwrap_or(address)).collect()
 }
 
 /// Keeps an alias's `--user NAME:PASSWORD` when a suggested command has overridden it with `--user NAME`.

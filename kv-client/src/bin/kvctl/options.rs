@@ -65,6 +65,9 @@ pub(crate) struct Global {
     /// The prefix for suggested commands: `kvctl` followed by the current connection options.
     #[arg(skip)]
     pub(crate) invocation: String,
+    /// The number of operands after `--`.
+    #[arg(skip)]
+    pub(crate) literal_operands: usize,
 }
 
 impl Global {

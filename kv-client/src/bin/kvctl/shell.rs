@@ -23,7 +23,7 @@ use crate::exit::Kind;
 use crate::options::{Global, ShellArgs};
 use crate::output;
 use crate::signals::{Signals, Stopped};
-use crate::{clients, parse, run, tokenizer};
+use crate::{clients, parse, run, tokenizer, value};
 
 /// The escape sequence that turns off bracketed paste mode, which the line editor turns on.
 const DISABLE_BRACKETED_PASTE: &str = "\x1b[?2004l";
@@ -101,6 +101,7 @@ impl Shell {
         if words.first().is_none_or(|word| word != BINARY_NAME) {
             words.insert(0, BINARY_NAME.into());
         }
+        let literal_operands = value::count_literals(&words);
         let Line { timeout, output, action } = match parse::parse(words) {
             Ok(line) => line,
             Err(error) => {
@@ -113,6 +114,7 @@ impl Shell {
         let global = Global {
             timeout: timeout.unwrap_or(self.global.timeout),
             output: output.or(self.global.output),
+            literal_operands,
             ..self.global.clone()
         };
         let client = self.client.clone().with_deadline(global.timeout);

@@ -4,21 +4,39 @@ use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use base64::prelude::{BASE64_STANDARD, Engine};
+use clap::Args;
 use kv_client::command::MAX_VALUE_BYTES;
 use kv_client::input::arguments;
+use rustix::fs::{FileType, fstat};
 use tokio::process::Command;
 use tokio::task::spawn_blocking;
 
 use crate::exit::Usage;
 use crate::options::Global;
 
-/// The help text for values.
-pub(crate) const HELP: &str =
-    "The value; use - to read it from standard input, or @FILE to read it from a file";
+/// A value on the command line, or the file that holds it.
+#[derive(Debug, Args)]
+pub(crate) struct ValueArgs {
+    /// The value, or - to read it from standard input. After --, the value is always text
+    #[arg(required_unless_present = "file")]
+    value: Option<OsString>,
+    /// Read the value from this file
+    #[arg(long, value_name = "FILE", conflicts_with = "value")]
+    file: Option<PathBuf>,
+}
+
+impl ValueArgs {
+    pub(crate) async fn read(self, global: &Global) -> Result<Vec<u8>> {
+        match self.file {
+            Some(path) => read_file(path).await,
+            None => read_operand(global, self.value.expect("clap requires a value or a file"), 0).await,
+        }
+    }
+}
 
 /// A key or a prefix on the command line. For this type, tab completion offers keys from the store.
 #[derive(Clone, Debug, Default)]
@@ -30,8 +48,21 @@ impl From<OsString> for Key {
     }
 }
 
-pub(crate) fn is_stdin(argument: &OsStr) -> bool {
-    argument == "-"
+/// Returns the key or prefix of a command that changes something. `None` stands for `--all`, and yields the empty
+/// prefix. An empty argument is refused, because it usually comes from an unset shell variable.
+pub(crate) fn key_to_change(argument: Option<Key>) -> Result<Vec<u8>, Usage> {
+    match argument {
+        None => Ok(Vec::new()),
+        Some(Key(key)) if key.is_empty() => Err(Usage(
+            "the key or prefix is empty, so nothing was changed: to select every key, use --all instead",
+        )),
+        Some(Key(key)) => Ok(key),
+    }
+}
+
+/// Counts the operands after `--`. Clap does not report where `--` was.
+pub(crate) fn count_literals(args: &[OsString]) -> usize {
+    args.iter().skip_while(|word| *word != "--").skip(1).count()
 }
 
 /// Checks that the command may read standard input.
@@ -39,29 +70,61 @@ pub(crate) fn check_stdin(global: &Global) -> Result<(), Usage> {
     if global.shell.is_some() {
         return Err(Usage(
             "cannot read data from standard input, because the shell reads its commands from there: use a file \
-             (@FILE for a value)",
+             (--file for a value)",
         ));
     }
     Ok(())
 }
 
-/// Reads a value from its argument, standard input or a file.
-pub(crate) async fn read_value(global: &Global, argument: OsString) -> Result<Vec<u8>> {
-    // The read may be slow, so run it on a blocking thread to keep handling signals.
-    if is_stdin(&argument) {
+/// Reads the value that an operand stands for. `later_operands` is the number of operands that follow it.
+pub(crate) async fn read_operand(
+    global: &Global,
+    operand: OsString,
+    later_operands: usize,
+) -> Result<Vec<u8>> {
+    if later_operands < global.literal_operands {
+        check_literal(global, &operand)?;
+        return Ok(operand.into_vec());
+    }
+    if operand == "-" {
         check_stdin(global)?;
+        // The read may be slow, so run it on a blocking thread to keep handling signals.
         return spawn_blocking(|| read_bounded(io::stdin().lock())).await?.context("standard input");
     }
-    if argument.as_bytes().starts_with(b"@") {
-        return spawn_blocking(move || read_file(Path::new(OsStr::from_bytes(&argument.as_bytes()[1..]))))
-            .await?;
+    if operand.as_bytes().starts_with(b"@") {
+        let usage =
+            "the value starts with @: to store a file, use --file FILE; to store this text, put -- before it";
+        return Err(Usage(usage).into());
     }
-    Ok(argument.into_vec())
+    Ok(operand.into_vec())
 }
 
-fn read_file(path: &Path) -> Result<Vec<u8>> {
-    let read = || read_bounded(File::open(arguments::path(path)?)?);
-    read().with_context(|| path.display().to_string())
+/// Refuses a text that also names data at hand. Storing the text would lose that data if the caller meant it.
+fn check_literal(global: &Global, text: &OsStr) -> Result<(), Usage> {
+    if let Some(name) = text.as_bytes().strip_prefix(b"@")
+        && let Ok(path) = arguments::path(Path::new(OsStr::from_bytes(name)))
+        && path.metadata().is_ok_and(|metadata| !metadata.is_dir())
+    {
+        return Err(Usage(
+            "the value is @ followed by the name of an existing file: to store that file, use --file FILE; to \
+             store this text, pass it on standard input",
+        ));
+    }
+    let is_redirected = fstat(io::stdin())
+        .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) != FileType::CharacterDevice);
+    if text == "-" && is_redirected && global.shell.is_none() {
+        return Err(Usage(
+            "the value - follows --, but standard input is redirected: to store that input, use --file \
+             /dev/stdin; to store a hyphen, add < /dev/null",
+        ));
+    }
+    Ok(())
+}
+
+pub(crate) async fn read_file(path: PathBuf) -> Result<Vec<u8>> {
+    let name = path.display().to_string();
+    // Opening a named pipe blocks, and signals must still be handled.
+    spawn_blocking(move || read_bounded(File::open(path)?)).await?.context(name)
 }
 
 /// Passes a key to a child process in the environment variables `NAME` and `NAME_B64`. Variables cannot contain NUL

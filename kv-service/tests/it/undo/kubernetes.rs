@@ -209,7 +209,6 @@ async fn no_undo_is_offered_for_a_revision_whose_keys_have_all_expired() {
     assert_eq!(offer(&cluster, expired).await, None);
     let listed = cluster.kvctl(&["history", "", "--prefix", "-o", "table"]).await;
     assert!(listed.err.contains(&format!("to undo revision {deleted}")), "{listed:?}");
-    let planned =
-        undo(&cluster, &format!("'' --prefix --rev {} --as-of {deleted}", deleted - 1)).await.succeeds();
+    let planned = undo(&cluster, &format!("--all --rev {} --as-of {deleted}", deleted - 1)).await.succeeds();
     assert!(!planned.err.contains("to include them"), "{planned:?}");
 }

@@ -16,7 +16,7 @@ use crate::format::{self, Format};
 use crate::options::Global;
 use crate::output;
 use crate::password;
-use crate::value::Key;
+use crate::value::{Key, key_to_change};
 
 const SLOW_HASH_HINT: &str = "hashing a password can take a busy node several seconds, and continues after \
     --timeout, so the change may still take effect";
@@ -119,17 +119,21 @@ pub(crate) enum Rights {
 #[derive(Debug, Args)]
 pub(crate) struct KeysArgs {
     /// The key
-    key: Key,
+    #[arg(required_unless_present = "all")]
+    key: Option<Key>,
     /// Apply to all keys that start with KEY
     #[arg(long)]
     prefix: bool,
+    /// Apply to every key in the store
+    #[arg(long, conflicts_with_all = ["key", "prefix"])]
+    all: bool,
 }
 
 impl KeysArgs {
-    fn range(self) -> (Vec<u8>, Vec<u8>) {
-        let Key(start) = self.key;
-        let end = if self.prefix { prefix_end(&start) } else { [&start[..], &[0]].concat() };
-        (start, end)
+    fn range(self) -> Result<(Vec<u8>, Vec<u8>)> {
+        let start = key_to_change(self.key)?;
+        let end = if self.prefix || self.all { prefix_end(&start) } else { [&start[..], &[0]].concat() };
+        Ok((start, end))
     }
 }
 
@@ -252,13 +256,13 @@ pub(crate) async fn role(client: &Client, output: Option<Format>, command: RoleC
         RoleCommand::Add { name } => AccessChange::AddRole { name },
         RoleCommand::Del { name } => AccessChange::RemoveRole { name },
         RoleCommand::Allow { name, rights, keys } => {
-            let (start, end) = keys.range();
+            let (start, end) = keys.range()?;
             let read = matches!(rights, Rights::Read | Rights::ReadWrite);
             let write = matches!(rights, Rights::Write | Rights::ReadWrite);
             AccessChange::Permit { role: name, permission: Permission { start, end, read, write } }
         }
         RoleCommand::Forbid { name, keys } => {
-            let (start, end) = keys.range();
+            let (start, end) = keys.range()?;
             AccessChange::Forbid { role: name, start, end }
         }
         RoleCommand::List => return list_roles(&client.access().await?, output),
@@ -318,6 +322,7 @@ const fn format_rights(permission: &Permission) -> &'static str {
 fn format_key_range(Permission { start, end, .. }: &Permission) -> String {
     let first = format::cell(start);
     match end.strip_suffix(&[0]) {
+        _ if start.is_empty() && end.is_empty() => "--all".to_owned(),
         _ if prefix_end(start) == *end => format!("\"{first}\" --prefix"),
         Some(key) if key == start => format!("\"{first}\""),
         _ if end.is_empty() => format!("from \"{first}\""),
@@ -331,12 +336,13 @@ mod tests {
 
     #[test]
     fn the_keys_of_a_permission_are_shown_as_arguments() {
-        let display = |key: &str, prefix| {
-            let (start, end) = KeysArgs { key: Key(key.into()), prefix }.range();
+        let display = |key: Option<&str>, prefix| {
+            let keys = KeysArgs { key: key.map(|key| Key(key.into())), prefix, all: key.is_none() };
+            let (start, end) = keys.range().unwrap();
             format_key_range(&Permission { start, end, ..Permission::default() })
         };
-        assert_eq!(display("a", false), "\"a\"");
-        assert_eq!(display("a/", true), "\"a/\" --prefix");
-        assert_eq!(display("", true), "\"\" --prefix");
+        assert_eq!(display(Some("a"), false), "\"a\"");
+        assert_eq!(display(Some("a/"), true), "\"a/\" --prefix");
+        assert_eq!(display(None, false), "--all");
     }
 }

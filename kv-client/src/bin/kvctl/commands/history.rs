@@ -127,7 +127,7 @@ fn print(format: Format, revisions: &[Revision], rows: Vec<[String; 4]>) -> io::
             }
             Format::Raw => {
                 write!(out, "{revision}\t{event}\t{count}\t")?;
-                out.write_all(&[&*output::field(&prefix.0), b"\n"].concat())?;
+                out.write_all(&[&*output::key(&prefix.0), b"\n"].concat())?;
             }
         }
     }

@@ -83,7 +83,7 @@ pub(crate) async fn lease(client: &Client, output: Option<Format>, command: Leas
                     Format::Json => output::json(&mut out, &Pair::new(&key, None))?,
                     Format::Table => writeln!(out, "{}", format::cell(&key))?,
                     Format::Raw => {
-                        out.write_all(&output::field(&key))?;
+                        out.write_all(&output::key(&key))?;
                         out.write_all(b"\n")?;
                     }
                 }

@@ -6,6 +6,7 @@ use std::ffi::OsString;
 use std::io::{self, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::process::ExitStatusExt;
+use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::time::Duration;
 
@@ -64,6 +65,9 @@ pub(crate) struct ElectArgs {
     /// Campaign with this value and, once elected, lead until interrupted. Omit it to print the current
     /// leader's value
     value: Option<OsString>,
+    /// Campaign with the value in this file
+    #[arg(long, value_name = "FILE", conflicts_with = "value")]
+    file: Option<PathBuf>,
     /// How long until another candidate can win if kvctl dies
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = humantime::parse_duration)]
     ttl: Duration,
@@ -158,23 +162,29 @@ fn exit_code(status: ExitStatus) -> u8 {
 
 pub(crate) async fn elect(client: &Client, global: &Global, args: ElectArgs) -> Result<()> {
     let name = args.name.into_vec();
-    let Some(value) = args.value else {
-        let leader = client.winner(&name).await?.ok_or(KeyNotFound(name))?;
-        match Format::or_default(global.output) {
-            Format::Json => {
-                let pair = crate::jsonl::Pair::new(&leader.key, Some(&leader.value));
-                output::json(&mut io::stdout(), &pair)?;
-            }
-            Format::Table => output::message(printable_bytes(&leader.value))?,
-            Format::Raw => {
-                io::stdout().write_all(&output::field(&leader.value))?;
-                writeln!(io::stdout())?;
-            }
-        }
-        return Ok(());
+    let value = match (args.value, args.file) {
+        (Some(operand), _) => value::read_operand(global, operand, 0).await?,
+        (None, Some(path)) => value::read_file(path).await?,
+        (None, None) => return print_winner(client, global, name).await,
     };
-    let leadership = client.campaign(&name, value::read_value(global, value).await?, args.ttl).await?;
+    let leadership = client.campaign(&name, value, args.ttl).await?;
     output::message("elected")?;
     leadership.lost().await;
     Err(LockLost.into())
+}
+
+async fn print_winner(client: &Client, global: &Global, name: Vec<u8>) -> Result<()> {
+    let leader = client.winner(&name).await?.ok_or(KeyNotFound(name))?;
+    match Format::or_default(global.output) {
+        Format::Json => {
+            let pair = crate::jsonl::Pair::new(&leader.key, Some(&leader.value));
+            output::json(&mut io::stdout(), &pair)?;
+        }
+        Format::Table => output::message(printable_bytes(&leader.value))?,
+        Format::Raw => {
+            io::stdout().write_all(&output::document(&leader.value))?;
+            writeln!(io::stdout())?;
+        }
+    }
+    Ok(())
 }

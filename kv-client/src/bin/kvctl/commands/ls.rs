@@ -66,7 +66,7 @@ pub(crate) async fn ls(client: &Client, global: &Global, args: LsArgs) -> Result
             match format {
                 Format::Table => rows.push(row(entry)),
                 Format::Json => output::json(&mut out, &line(entry))?,
-                Format::Raw => out.write_all(&[&*output::field(name(entry)), b"\n"].concat())?,
+                Format::Raw => out.write_all(&[&*output::key(name(entry)), b"\n"].concat())?,
             }
         }
     }

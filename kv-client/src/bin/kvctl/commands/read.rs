@@ -141,10 +141,10 @@ fn row(record: &Record) -> [String; 4] {
 
 /// Prints the key and value on one line, separated by a tab.
 fn write_raw(out: &mut impl Write, record: &Record, keys_only: bool) -> io::Result<()> {
-    out.write_all(&output::field(&record.key))?;
+    out.write_all(&output::key(&record.key))?;
     if !keys_only {
         out.write_all(b"\t")?;
-        out.write_all(&output::field(&record.value))?;
+        out.write_all(&output::value(&record.value))?;
     }
     out.write_all(b"\n")
 }

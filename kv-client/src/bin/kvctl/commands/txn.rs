@@ -126,6 +126,10 @@ async fn read_input(global: &Global) -> Result<String> {
 }
 
 async fn run(client: &Client, output: Option<Format>, transaction: Transaction<'_>) -> Result<()> {
+    if transaction.then.iter().chain(&transaction.or_else).any(deletes_from_empty_key) {
+        let usage = r#"a del has an empty prefix or start key, so nothing was changed: to delete every key, use kvctl del --all, or del "\x00" --from-key on standard input"#;
+        return Err(Usage(usage).into());
+    }
     let has_else = !transaction.or_else.is_empty();
     let response = client.transaction(transaction).await?;
     if !response.value.succeeded && !has_else {
@@ -135,6 +139,10 @@ async fn run(client: &Client, output: Option<Format>, transaction: Transaction<'
     let has_more = |result: &OperationResult| matches!(result, OperationResult::Page(page) if page.more);
     anyhow::ensure!(!response.value.results.iter().any(has_more), ResultsTruncated(response.revision));
     Ok(())
+}
+
+const fn deletes_from_empty_key(operation: &Operation<'_>) -> bool {
+    matches!(operation, Operation::Delete(Delete { keys: Keys::Range(KeyRange { start: [], .. }), .. }))
 }
 
 fn parse_operations<'a>(
@@ -244,9 +252,9 @@ fn write_record(out: &mut impl Write, format: Format, record: &Record) -> io::Re
     if format == Format::Table {
         return writeln!(out, "{}\t{}", printable_bytes(&record.key), printable_bytes(&record.value));
     }
-    out.write_all(&output::field(&record.key))?;
+    out.write_all(&output::key(&record.key))?;
     out.write_all(b"\t")?;
-    out.write_all(&output::field(&record.value))?;
+    out.write_all(&output::value(&record.value))?;
     out.write_all(b"\n")
 }
 

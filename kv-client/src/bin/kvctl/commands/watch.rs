@@ -1,14 +1,16 @@
 //! `kvctl watch`: prints changes as they happen, or runs a shell command for each change.
 
+use std::collections::VecDeque;
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
+use std::pin::pin;
 use std::process::Stdio;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 use kv_client::command::KeyMeta;
-use kv_client::{Change, Client};
+use kv_client::{Change, Client, Update, Watch};
 use serde::Serialize;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
@@ -21,6 +23,9 @@ use crate::value::{Key, pass_key};
 
 /// The maximum length of a value in `KV_VALUE`. Linux refuses environment variables of 128 KiB or more.
 const MAX_ENV_VALUE_BYTES: usize = 100_000;
+
+/// How many bytes of changes may wait for a slow `--exec` command. Later changes wait in the store's history.
+const MAX_BACKLOG_BYTES: usize = 64 << 20;
 
 #[derive(Debug, Args)]
 pub(crate) struct WatchArgs {
@@ -40,10 +45,13 @@ pub(crate) struct WatchArgs {
     only_deletes: bool,
     /// Shell command to run for each change; the watch continues if it fails. The command receives the
     /// environment variables KV_EVENT (put or delete), KV_KEY, KV_VALUE and KV_REVISION, and the value on
-    /// standard input. KV_VALUE is unset if the value exceeds 100 kB or contains a NUL byte. KV_KEY shows NUL
-    /// bytes as \0; KV_KEY_B64 holds the exact key in base64
+    /// standard input. The watch ends with an error at a value that KV_VALUE cannot hold: one above 100 kB, or
+    /// with a NUL byte. KV_KEY shows NUL bytes as \0; KV_KEY_B64 holds the exact key in base64
     #[arg(long, value_name = "COMMAND")]
     exec: Option<OsString>,
+    /// Pass the value only on standard input, which takes any value, and not in KV_VALUE
+    #[arg(long, requires = "exec")]
+    stdin_only: bool,
 }
 
 /// A change as JSON.
@@ -85,13 +93,18 @@ pub(crate) async fn watch(client: &Client, output: Option<Format>, args: WatchAr
     } else if args.only_deletes {
         watch = watch.only_deletes();
     }
+    if let Some(command) = args.exec {
+        if args.stdin_only && command.to_string_lossy().contains("KV_VALUE") {
+            return Err(
+                Usage("--stdin-only leaves KV_VALUE unset: read the value from standard input").into()
+            );
+        }
+        return Exec { command, stdin_only: args.stdin_only }.follow(watch).await;
+    }
     loop {
         let update = watch.next().await?;
         for change in &update.changes {
-            match &args.exec {
-                Some(command) => execute(command, update.revision, change).await?,
-                None => print(format, update.revision, change)?,
-            }
+            print(format, update.revision, change)?;
         }
         io::stdout().flush()?;
     }
@@ -116,10 +129,10 @@ fn print(format: Format, revision: u64, change: &Change) -> Result<()> {
         }
         Format::Raw => {
             write!(out, "{event}\t")?;
-            out.write_all(&output::field(key))?;
+            out.write_all(&output::key(key))?;
             if let Some(value) = value {
                 out.write_all(b"\t")?;
-                out.write_all(&output::field(value))?;
+                out.write_all(&output::value(value))?;
             }
             out.write_all(b"\n")?;
         }
@@ -127,25 +140,84 @@ fn print(format: Format, revision: u64, change: &Change) -> Result<()> {
     Ok(())
 }
 
-async fn execute(command: &OsStr, revision: u64, change: &Change) -> Result<()> {
-    let value = change.new.as_ref().map_or(&[][..], |new| &new.bytes[..]);
-    let mut shell = Command::new("sh");
-    shell.arg("-c").arg(command).kill_on_drop(true);
-    shell.env("KV_EVENT", event(change)).env("KV_REVISION", revision.to_string());
-    pass_key(&mut shell, "KV_KEY", &change.key);
-    shell.env_remove("KV_VALUE").stdin(Stdio::piped());
-    if value.len() <= MAX_ENV_VALUE_BYTES && !value.contains(&0) {
-        shell.env("KV_VALUE", OsStr::from_bytes(value));
+/// The command of `--exec`.
+struct Exec {
+    command: OsString,
+    stdin_only: bool,
+}
+
+impl Exec {
+    /// Runs the command for each change. Keeps polling meanwhile, because a node lets only a waiting poll pass a
+    /// compaction of other keys' changes.
+    async fn follow(&self, mut watch: Watch) -> Result<()> {
+        let mut backlog = VecDeque::new();
+        let mut backlog_bytes = 0;
+        loop {
+            if backlog.is_empty() {
+                let update = watch.next().await?;
+                backlog_bytes = size(&update);
+                backlog.push_back(Ok(update));
+            }
+            let update = backlog.pop_front().expect("the backlog was just filled")?;
+            backlog_bytes -= size(&update);
+            let mut running = pin!(self.run_all(&update));
+            loop {
+                let should_poll =
+                    backlog_bytes < MAX_BACKLOG_BYTES && backlog.back().is_none_or(Result::is_ok);
+                tokio::select! {
+                    result = &mut running => break result?,
+                    next = watch.next(), if should_poll => {
+                        backlog_bytes += next.as_ref().map_or(0, size);
+                        backlog.push_back(next);
+                    }
+                }
+            }
+        }
     }
-    let mut shell = shell.spawn().context("cannot start sh")?;
-    let mut input = shell.stdin.take().expect("stdin is piped");
-    let status = tokio::select! {
-        status = shell.wait() => status?,
-        // Write errors are ignored, because the command does not have to read its input.
-        _ = async move { input.write_all(value).await } => shell.wait().await?,
-    };
-    if !status.success() {
-        say!("warning: the command failed for revision {revision}: {status}");
+
+    async fn run_all(&self, update: &Update) -> Result<()> {
+        for change in &update.changes {
+            self.run(update.revision, change).await?;
+        }
+        Ok(())
     }
-    Ok(())
+
+    async fn run(&self, revision: u64, change: &Change) -> Result<()> {
+        let value = value_of(change);
+        let mut shell = Command::new("sh");
+        shell.arg("-c").arg(&self.command).kill_on_drop(true);
+        shell.env("KV_EVENT", event(change)).env("KV_REVISION", revision.to_string());
+        pass_key(&mut shell, "KV_KEY", &change.key);
+        shell.env_remove("KV_VALUE").stdin(Stdio::piped());
+        if !self.stdin_only {
+            ensure!(
+                value.len() <= MAX_ENV_VALUE_BYTES && !value.contains(&0),
+                "the command was not run for revision {revision}, because the value of \"{}\" exceeds 100 kB or has \
+                 a NUL byte, so KV_VALUE cannot hold it: read the value from standard input, and continue with \
+                 --stdin-only --rev {revision}",
+                change.key.escape_ascii()
+            );
+            shell.env("KV_VALUE", OsStr::from_bytes(value));
+        }
+        let mut shell = shell.spawn().context("cannot start sh")?;
+        let mut input = shell.stdin.take().expect("stdin is piped");
+        let status = tokio::select! {
+            status = shell.wait() => status?,
+            // Write errors are ignored, because the command does not have to read its input.
+            _ = async move { input.write_all(value).await } => shell.wait().await?,
+        };
+        if !status.success() {
+            say!("warning: the command failed for revision {revision}: {status}");
+        }
+        Ok(())
+    }
+}
+
+fn value_of(change: &Change) -> &[u8] {
+    change.new.as_ref().map_or(&[], |new| &new.bytes)
+}
+
+/// The approximate memory use of an update.
+fn size(update: &Update) -> usize {
+    update.changes.iter().map(|change| size_of::<Change>() + change.key.len() + value_of(change).len()).sum()
 }

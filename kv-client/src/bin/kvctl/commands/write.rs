@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -14,14 +15,14 @@ use crate::exit::{ConditionsFailed, KeyNotFound, Usage};
 use crate::format::Format;
 use crate::options::Global;
 use crate::output;
-use crate::value::{self, Key};
+use crate::value::{self, Key, ValueArgs};
 
 #[derive(Debug, Args)]
 pub(crate) struct PutArgs {
     /// The key
     key: Key,
-    #[arg(help = value::HELP)]
-    value: OsString,
+    #[command(flatten)]
+    value: ValueArgs,
     /// Set the key only if it does not exist
     #[arg(long, conflicts_with = "if_revision")]
     if_absent: bool,
@@ -39,10 +40,14 @@ pub(crate) struct PutArgs {
 #[derive(Debug, Args)]
 pub(crate) struct DelArgs {
     /// The key
-    key: Key,
-    /// Delete all keys that start with KEY; an empty KEY means all keys
+    #[arg(required_unless_present = "all")]
+    key: Option<Key>,
+    /// Delete all keys that start with KEY
     #[arg(long, conflicts_with = "if_revision")]
     prefix: bool,
+    /// Delete every key in the store
+    #[arg(long, conflicts_with_all = ["key", "prefix", "if_revision"])]
+    all: bool,
     /// Delete the key only if it was last modified at this revision
     #[arg(long, value_name = "REVISION")]
     if_revision: Option<u64>,
@@ -52,8 +57,8 @@ pub(crate) struct DelArgs {
 pub(crate) struct AppendArgs {
     /// The key
     key: Key,
-    #[arg(help = value::HELP)]
-    value: OsString,
+    #[command(flatten)]
+    value: ValueArgs,
 }
 
 #[derive(Debug, Args)]
@@ -73,15 +78,19 @@ pub(crate) struct CasArgs {
     /// The key
     key: Key,
     /// The expected old value and the new value; with --absent, only the new value
-    #[arg(num_args = 1..=2, required = true, value_names = ["OLD", "NEW"])]
+    #[arg(num_args = 1..=2, value_names = ["OLD", "NEW"])]
     values: Vec<OsString>,
+    /// Read the new value from this file
+    #[arg(long, value_name = "FILE")]
+    file: Option<PathBuf>,
     /// Set the key only if it does not exist
     #[arg(long)]
     absent: bool,
 }
 
 pub(crate) async fn put(client: &Client, global: &Global, args: PutArgs) -> Result<()> {
-    let (Key(key), value) = (args.key, value::read_value(global, args.value).await?);
+    let Key(key) = args.key;
+    let value = args.value.read(global).await?;
     let with_lease = |lease| {
         let put = Put { key: &key, value: Some(&value), lease: Some(lease), previous: false };
         Transaction::of(Operation::Put(put))
@@ -113,8 +122,8 @@ pub(crate) async fn put(client: &Client, global: &Global, args: PutArgs) -> Resu
 
 pub(crate) async fn del(client: &Client, global: &Global, args: DelArgs) -> Result<()> {
     let output = global.output;
-    let Key(key) = args.key;
-    if args.prefix {
+    let key = value::key_to_change(args.key)?;
+    if args.prefix || args.all {
         let range = KeyRange { start: &key, end: &prefix_end(&key) };
         let response = client.delete_range(Keys::Range(range)).await?;
         print(output, &response, Some(("deleted", response.value.into())))?;
@@ -134,7 +143,8 @@ pub(crate) async fn del(client: &Client, global: &Global, args: DelArgs) -> Resu
 }
 
 pub(crate) async fn append(client: &Client, global: &Global, args: AppendArgs) -> Result<()> {
-    let (Key(key), value) = (args.key, value::read_value(global, args.value).await?);
+    let Key(key) = args.key;
+    let value = args.value.read(global).await?;
     let response = client.append(&key, &value).await?;
     print(global.output, &response, Some(("length", response.value.into())))
 }
@@ -145,20 +155,25 @@ pub(crate) async fn incr(client: &Client, output: Option<Format>, args: IncrArgs
 }
 
 pub(crate) async fn cas(client: &Client, global: &Global, args: CasArgs) -> Result<()> {
-    let (old, new) = match <[_; 2]>::try_from(args.values) {
-        Ok(_) if args.absent => {
-            return Err(Usage("cas --absent takes only the key and the new value").into());
-        }
-        Ok([old, new]) if value::is_stdin(&old) && value::is_stdin(&new) => {
-            return Err(Usage("cas: only one of the two values can be on standard input").into());
-        }
-        Ok([old, new]) => (Some(value::read_value(global, old).await?), new),
-        Err(mut new) if args.absent => (None, new.remove(0)),
-        Err(_new) => {
-            return Err(Usage("cas takes the key, the old value (or --absent) and the new value").into());
-        }
-    };
-    let (Key(key), new) = (args.key, value::read_value(global, new).await?);
+    let expected_operands = usize::from(!args.absent) + usize::from(args.file.is_none());
+    if args.values.len() != expected_operands {
+        return Err(
+            Usage("cas takes the key, the old value (or --absent) and the new value (or --file)").into()
+        );
+    }
+    if args.values == ["-", "-"] && global.literal_operands == 0 {
+        return Err(Usage("cas: only one of the two values can be on standard input").into());
+    }
+    let mut values = Vec::new();
+    for (index, operand) in args.values.into_iter().enumerate() {
+        values.push(value::read_operand(global, operand, expected_operands - 1 - index).await?);
+    }
+    if let Some(path) = args.file {
+        values.push(value::read_file(path).await?);
+    }
+    let new = values.pop().expect("the new value is an operand or a file");
+    let old = values.pop();
+    let Key(key) = args.key;
     let response = client.compare_and_swap(&key, old.as_deref(), &new).await?;
     print(global.output, &response, None)
 }

@@ -12,7 +12,7 @@ use kv_client::undo::kubernetes::Namespace;
 
 use crate::exit::Usage;
 use crate::invocation::option;
-use crate::value::Key;
+use crate::value::{Key, key_to_change};
 
 /// The default of the Kubernetes API server's `--etcd-prefix`.
 pub(super) const REGISTRY: &[u8] = b"/registry/";
@@ -22,11 +22,14 @@ pub(super) const REGISTRY: &[u8] = b"/registry/";
 #[command(group = ArgGroup::new("moment"), args_override_self = true)]
 pub(crate) struct UndoArgs {
     /// The key
-    #[arg(required_unless_present = "namespace", requires = "moment")]
+    #[arg(required_unless_present_any = ["namespace", "all"], requires = "moment")]
     key: Option<Key>,
-    /// Undo changes to all keys that start with KEY; an empty KEY means all keys
+    /// Undo changes to all keys that start with KEY
     #[arg(long)]
     prefix: bool,
+    /// Undo changes to every key in the store
+    #[arg(long, requires = "moment", conflicts_with_all = ["key", "prefix", "namespace", "etcd_prefix"])]
+    all: bool,
     /// Restore a deleted Kubernetes namespace, by default as it was just before its last deletion
     #[arg(short, long, value_name = "NAME", conflicts_with_all = ["key", "prefix"], value_parser = parse_namespace)]
     namespace: Option<String>,
@@ -125,16 +128,13 @@ impl TryFrom<UndoArgs> for Request {
     type Error = Usage;
 
     fn try_from(args: UndoArgs) -> Result<Self, Usage> {
-        let Key(key) = args.key.unwrap_or_default();
+        let key = key_to_change(args.key)?;
         let selection = match args.namespace {
             Some(name) => {
                 let prefix = args.etcd_prefix.as_deref().map_or_else(|| REGISTRY.to_vec(), key_prefix);
                 Selection::Namespace(Namespace::new(&prefix, &name))
             }
-            None if args.prefix => Selection::Prefix(key),
-            None if key.is_empty() => {
-                return Err(Usage("the key is empty: add --prefix to undo the changes of all keys"));
-            }
+            None if args.prefix || args.all => Selection::Prefix(key),
             None => Selection::Key(key),
         };
         let point = match (args.revision, args.to_revision, args.to_time) {
@@ -237,6 +237,7 @@ impl Request {
         let mut words = vec!["undo".to_owned()];
         let mut trailing_key = None;
         match &self.selection {
+            Selection::Prefix(prefix) if prefix.is_empty() => words.push("--all".to_owned()),
             Selection::Key(key) | Selection::Prefix(key) if key.starts_with(b"-") => trailing_key = Some(key),
             Selection::Key(key) | Selection::Prefix(key) => words.push(shell_bytes(key)),
             Selection::Namespace(namespace) => {
@@ -246,7 +247,7 @@ impl Request {
                 }
             }
         }
-        if matches!(self.selection, Selection::Prefix(_)) {
+        if matches!(&self.selection, Selection::Prefix(prefix) if !prefix.is_empty()) {
             words.push("--prefix".to_owned());
         }
         match &self.point {

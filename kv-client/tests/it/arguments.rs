@@ -1,0 +1,93 @@
+//! Tests that `kvctl` does what was typed, and refuses a command line that may mean something else.
+
+use std::process::{Command, Stdio};
+
+use crate::kvctl::TestBed;
+
+#[test]
+fn a_value_with_an_at_sign_never_reads_a_file() {
+    let bed = TestBed::new();
+    let file = bed.file("notes", "private");
+    let reference = format!("@{file}");
+    for command in [&["put", "k"][..], &["append", "k"], &["cas", "k", "--absent"], &["elect", "k"]] {
+        for value in [&[reference.as_str()][..], &["--", &reference], &["@handle"]] {
+            bed.run(&[command, value].concat()).exits_with(2).stderr_contains("--file");
+        }
+    }
+    bed.run(&["cas", "k", "@old", "--", "new"]).exits_with(2).stderr_contains("--file");
+    assert_eq!(bed.key_count(), 0);
+
+    bed.run(&["put", "--", "k", "@handle"]).exits_with(0);
+    bed.run(&["cas", "--", "k", "@handle", "@other"]).exits_with(0);
+    bed.run(&["append", "k", "--file", &file]).exits_with(0);
+    assert_eq!(bed.value(b"k").unwrap(), b"@otherprivate");
+    bed.run_with(&["cas", "k", "-", "--file", &file], b"@otherprivate").exits_with(0);
+    assert_eq!(bed.value(b"k").unwrap(), b"private");
+}
+
+#[test]
+fn a_hyphen_after_the_options_is_text_unless_input_is_waiting() {
+    let bed = TestBed::new();
+    let mut kvctl = Command::new(env!("CARGO_BIN_EXE_kvctl"));
+    kvctl.args(["-e", &bed.addresses[0], "put", "--", "k", "-"]);
+    assert!(kvctl.stdin(Stdio::null()).status().unwrap().success());
+    bed.run_with(&["shell"], b"append k -- -\n").exits_with(0);
+    bed.run(&["put", "--", "k", "-"]).exits_with(2).stderr_contains("--file /dev/stdin");
+    assert_eq!(bed.value(b"k").unwrap(), b"--");
+    bed.run_with(&["put", "--file", "/dev/stdin", "--", "-k"], b"piped").exits_with(0);
+    assert_eq!(bed.value(b"-k").unwrap(), b"piped");
+}
+
+#[test]
+fn a_piped_list_has_one_line_per_key() {
+    let bed = TestBed::new();
+    bed.run(&["put", "a/1", "one\nb"]).exits_with(0);
+    bed.run(&["put", "a/2\tx", "two\rb\u{2028}c"]).exits_with(0);
+    bed.run(&["put", "b\\n", "\"\\n\"\t\x1b"]).exits_with(0);
+    for list in [&["get", "--prefix", "a/"][..], &["txn", "--then", "get --prefix a/"]] {
+        bed.run(list).prints("a/1\tone\\nb\na/2\\tx\ttwo\\rb\\u{2028}c\n").stderr_contains("-o json");
+    }
+    bed.run(&["get", "a/1"]).prints("one\nb");
+    assert_eq!(bed.run(&["get", "--prefix", "b"]).prints("b\\n\t\"\\n\"\t\x1b\n").stderr, "");
+}
+
+#[test]
+fn two_lists_of_endpoints_must_be_the_same() {
+    let bed = TestBed::new();
+    let [one, two, _] = &bed.addresses[..] else { panic!("there are three nodes") };
+    let run = |line: String| bed.run(&line.split(' ').collect::<Vec<_>>());
+    for line in [
+        format!("-e {one} -e {two} put k v"),
+        format!("-e {one} put k v --endpoints {two}"),
+        format!("--endpoints={one},{two} put -e{two} k v"),
+        format!("import --from-etcd {one} --from-etcd={two}"),
+    ] {
+        run(line).exits_with(2).stderr_contains("is given twice");
+    }
+    assert_eq!(bed.key_count(), 0);
+    run(format!("-e {one},{two} --endpoints-only put --endpoints=http://{two},{one}, -- k -e")).exits_with(0);
+}
+
+#[test]
+fn an_empty_prefix_changes_nothing() {
+    let bed = TestBed::new();
+    bed.run(&["put", "a", "1"]).exits_with(0);
+    for command in [
+        &["del", "", "--prefix"][..],
+        &["del", "a", "--all"],
+        &["txn", "--then", "del --prefix ''"],
+        &["txn", "--if", "absent a", "--else", "del --prefix ''"],
+        &["role", "allow", "app", "read-write", "", "--prefix"],
+        &["role", "forbid", "app", "", "--prefix"],
+        &["undo", "", "--prefix", "--rev", "1", "--yes"],
+    ] {
+        bed.run(command).exits_with(2).stderr_contains("--all");
+    }
+    for operation in [r#"del "" --prefix"#, r#"del "" --from-key"#, r#"del "" z"#] {
+        bed.run_with(&["txn"], format!("\n{operation}\n").as_bytes()).exits_with(2).stderr_contains("--all");
+    }
+    bed.run(&["get", "", "--prefix"]).prints("a\t1\n");
+    bed.run(&["del", "--all"]).prints("1\n");
+    bed.run(&["put", "a", "1"]).exits_with(0);
+    bed.run_with(&["txn"], b"\ndel \"\\x00\" --from-key\n").prints("1\n");
+}
