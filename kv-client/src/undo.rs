@@ -29,6 +29,9 @@ pub fn command_between(key: &[u8], is_prefix: bool, last_good: u64, as_of: &str)
     if key.contains(&0) {
         return None;
     }
+    if is_prefix && key.is_empty() {
+        return Some(format!("kvctl undo --all --rev {last_good} --as-of {as_of}"));
+    }
     let prefix = if is_prefix { " --prefix" } else { "" };
     let options = format!("{prefix} --rev {last_good} --as-of {as_of}");
     let quoted_key = shell_bytes(key);
@@ -36,6 +39,16 @@ pub fn command_between(key: &[u8], is_prefix: bool, last_good: u64, as_of: &str)
         true => format!("kvctl undo{options} -- {quoted_key}"),
         false => format!("kvctl undo {quoted_key}{options}"),
     })
+}
+
+/// Whether the key is a candidate for a lock or an election: its last segment is the ID of its own lease. Client
+/// libraries write that ID in hexadecimal or decimal, with or without a sign.
+#[must_use]
+pub fn is_lock(key: &[u8], lease: u64) -> bool {
+    let Some(slash) = key.iter().rposition(|byte| *byte == b'/') else { return false };
+    let Ok(id) = str::from_utf8(&key[slash + 1..]) else { return false };
+    let is_lease = |id: i128| id == i128::from(lease) || id == i128::from(lease.cast_signed());
+    lease != 0 && [16, 10].into_iter().any(|radix| i128::from_str_radix(id, radix).is_ok_and(is_lease))
 }
 
 /// The header of an undo plan, which specifies the revisions involved.
@@ -117,6 +130,8 @@ pub enum Action {
     /// The key is skipped, because its earlier value is a Kubernetes object whose deletion had begun. This is
     /// decided when a step runs, and never stored in a plan.
     Terminating,
+    /// The key is skipped, because it [belongs to a lock](is_lock). Like `Terminating`, this is never stored in a plan.
+    Lock,
 }
 
 impl Action {
@@ -133,6 +148,7 @@ impl Action {
             Self::LeaseEnded => "skip-expired",
             Self::Changed => "skip-changed",
             Self::Terminating => "skip-terminating",
+            Self::Lock => "skip-lock",
         }
     }
 

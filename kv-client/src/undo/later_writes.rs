@@ -4,8 +4,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Plan;
 use super::kubernetes::{Metadata, is_churned, is_object, is_terminating};
+use super::{Plan, is_lock};
 use crate::escape::shell_bytes;
 
 const MAX_NAMED_KEYS: usize = 20;
@@ -28,7 +28,7 @@ pub struct LaterWrites {
     deleted: BTreeMap<Vec<u8>, Write>,
     /// The revision before each deletion of a selected key, whether or not that key was written.
     before_deletions: BTreeSet<u64>,
-    /// The keys whose latest value Kubernetes creates and deletes routinely. Some follow any restore point.
+    /// Locks, and the keys whose latest value Kubernetes creates and deletes routinely. Some follow any restore point.
     routine: BTreeSet<Vec<u8>>,
 }
 
@@ -36,7 +36,10 @@ impl LaterWrites {
     /// Records a key's new value and lease, or its deletion. Calls must come in the order of their revisions.
     pub fn record(&mut self, key: &[u8], revision: u64, new: Option<(&[u8], u64)>) {
         // A leased Kubernetes object is an Event.
-        if new.is_some_and(|(value, lease)| (lease != 0 && is_object(key, value)) || is_churned(key, value)) {
+        let is_event = |value, lease| lease != 0 && is_object(key, value);
+        if new.is_some_and(|(value, lease)| {
+            is_event(value, lease) || is_churned(key, value) || is_lock(key, lease)
+        }) {
             self.existing.remove(key);
             self.routine.insert(key.to_vec());
             return;

@@ -2,6 +2,7 @@
 
 mod kubernetes;
 mod later_writes;
+mod locks;
 mod namespace;
 mod plan_file;
 

@@ -11,7 +11,7 @@ use std::collections::btree_map::{BTreeMap, Entry};
 
 use bytes::Bytes;
 use kv_client::command::{Comparison, Operation, RangeQuery, Target, Transaction};
-use kv_client::undo::{Action, Step};
+use kv_client::undo::{Action, Step, is_lock};
 use kv_client::{Cause, Client, Error, Rejection, Watch};
 
 use super::history::compacted_before;
@@ -46,7 +46,7 @@ impl<'a> LaterDeletes<'a> {
     }
 
     /// Counts the deleted keys that an undo to `revision` could restore, and returns the last revision that
-    /// deleted one. Newer keys and expired keys do not count.
+    /// deleted one. Newer keys, expired keys and locks do not count.
     pub(super) async fn restorable(&self, revision: u64) -> Result<Option<(usize, u64)>, Error> {
         if self.deleted_at.is_empty() {
             return Ok(None);
@@ -56,6 +56,7 @@ impl<'a> LaterDeletes<'a> {
         let mut revisions = Vec::new();
         while let Some(record) = earlier.next().await? {
             if let Some(deleted_at) = self.deleted_at.get(&record.key)
+                && !is_lock(&record.key, record.meta.lease)
                 && !leases.has_ended(self.client, record.meta.lease).await?
             {
                 revisions.push(*deleted_at);

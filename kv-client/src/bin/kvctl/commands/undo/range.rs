@@ -6,10 +6,10 @@ use std::collections::HashSet;
 use anyhow::Result;
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-use kv_client::command::RangeQuery;
+use kv_client::command::{KeyMeta, RangeQuery};
 use kv_client::escape::shell_bytes;
 use kv_client::undo::kubernetes::{is_encrypted, is_terminating};
-use kv_client::undo::{Action, Plan, Step};
+use kv_client::undo::{Action, Plan, Step, is_lock};
 
 use super::conflicts::{LaterDeletes, LeaseCache};
 use super::history::Cursor;
@@ -46,7 +46,7 @@ pub(super) async fn undo(undo: &Undo<'_>) -> Result<()> {
         ),
         report: Report::new(undo, &plan),
         total: 0,
-        restored_locks: 0,
+        locks: HashSet::new(),
         restores_objects: false,
         has_encrypted: false,
         owners: HashSet::new(),
@@ -109,7 +109,8 @@ struct Run<'a> {
     deletes: LaterDeletes<'a>,
     report: Report<'a>,
     total: u64,
-    restored_locks: u64,
+    /// The keys that are locks now, or were at the restore point. A step records only the earlier lease.
+    locks: HashSet<Bytes>,
     /// Whether a deleted Kubernetes object comes back. A revert does not concern the garbage collector.
     restores_objects: bool,
     has_encrypted: bool,
@@ -140,7 +141,11 @@ impl Run<'_> {
         let mut leases = LeaseCache::default();
         let mut next = Some(first);
         while let Some(mut step) = next {
-            if seek_mod_revision(&mut current, &step.key).await? != step.mod_revision {
+            let meta = seek(&mut current, &step.key).await?;
+            if is_lock(&step.key, step.lease) || meta.is_some_and(|meta| is_lock(&step.key, meta.lease)) {
+                self.locks.insert(step.key.clone());
+            }
+            if meta.map_or(0, |meta| meta.mod_revision) != step.mod_revision {
                 step.action = Action::Changed;
             }
             self.deletes.skip_if_deleted(&mut step);
@@ -155,6 +160,7 @@ impl Run<'_> {
                 writer.push(step)?;
             } else if !request.should_apply {
                 skip_if_terminating(&mut step);
+                self.skip_if_lock(&mut step);
                 self.record(&step);
             }
             next = source.steps.try_next().await?;
@@ -218,6 +224,7 @@ impl Run<'_> {
         for step in batch.iter_mut() {
             self.deletes.skip_if_deleted(step);
             skip_if_terminating(step);
+            self.skip_if_lock(step);
         }
         let groups = batch.chunk_by_mut(|left, right| !is_kubernetes(left) && !is_kubernetes(right));
         let mut outcome = Ok(());
@@ -236,9 +243,15 @@ impl Run<'_> {
         Ok(outcome.and(conflict_check)?)
     }
 
+    /// A restored lock would block its waiters, and a deleted lock would get a second holder.
+    fn skip_if_lock(&self, step: &mut Step) {
+        if step.action.writes() && self.locks.contains(&step.key) {
+            step.action = Action::Lock;
+        }
+    }
+
     fn record(&mut self, step: &Step) {
         self.report.add(step.action, &step.key);
-        self.restored_locks += u64::from(step.action == Action::Restore && is_lock(step));
         if step.action == Action::Terminating {
             self.terminating.push(Object::from_step(step));
         }
@@ -274,13 +287,6 @@ impl Run<'_> {
 
     fn print_hints(&self, plan: &Plan, is_resumed: bool) {
         let request = &self.undo.request;
-        if self.restored_locks > 0 {
-            say!(
-                "warning: {} restored keys belong to locks or elections. If a lock was already released, delete \
-                 its key. Otherwise, the key will block other clients until its lease ends",
-                self.restored_locks
-            );
-        }
         let has_changed_keys = self.report.count(|action| action == Action::Changed) > 0;
         if has_changed_keys && !request.reverts_puts() {
             say!(
@@ -298,17 +304,12 @@ impl Run<'_> {
     }
 }
 
-/// Moves the cursor to `key`, and returns the revision of its last change, or 0 if it does not exist.
-async fn seek_mod_revision(cursor: &mut Cursor, key: &[u8]) -> Result<u64> {
+/// Moves the cursor to `key`, and returns its metadata if it exists.
+async fn seek(cursor: &mut Cursor, key: &[u8]) -> Result<Option<KeyMeta>> {
     while cursor.record.as_ref().is_some_and(|record| record.key < key) {
         cursor.advance().await?;
     }
-    Ok(cursor.record.as_ref().filter(|record| record.key == key).map_or(0, |record| record.meta.mod_revision))
-}
-
-/// Whether the key looks like a lock or election key, which ends with its lease ID.
-fn is_lock(step: &Step) -> bool {
-    step.lease != 0 && step.key.ends_with(format!("/{:x}", step.lease).as_bytes())
+    Ok(cursor.record.as_ref().filter(|record| record.key == key).map(|record| record.meta))
 }
 
 fn is_kubernetes(step: &Step) -> bool {

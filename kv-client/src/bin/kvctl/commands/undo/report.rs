@@ -37,7 +37,11 @@ impl<'a> Report<'a> {
             command: undo.command(&undo.request.for_apply(plan)),
             out: BufWriter::new(io::stdout()),
             write_result: Ok(()),
-            counts: Action::ALL.into_iter().chain([Action::Terminating]).map(|action| (action, 0)).collect(),
+            counts: Action::ALL
+                .into_iter()
+                .chain([Action::Terminating, Action::Lock])
+                .map(|action| (action, 0))
+                .collect(),
         }
     }
 
