@@ -17,6 +17,8 @@ pub struct Pair<'a> {
     value: Option<Value<'a>>,
     #[serde(flatten)]
     meta: Option<KeyMeta>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lease: Option<u64>,
 }
 
 #[derive(Debug, Serialize)]
@@ -47,13 +49,19 @@ impl<'a> Pair<'a> {
             Ok(text) => Value::Text(text),
             Err(_binary) => Value::Binary(BASE64_STANDARD.encode(value)),
         });
-        Self { key, value, meta: None }
+        Self { key, value, meta: None, lease: None }
     }
 
     /// Adds the metadata of the key.
     #[must_use]
     pub fn with_meta(self, meta: KeyMeta) -> Self {
-        Self { meta: Some(meta), ..self }
+        Self { meta: Some(meta), lease: None, ..self }
+    }
+
+    /// Adds only the lease of the key, unless it is 0.
+    #[must_use]
+    pub fn with_lease(self, lease: u64) -> Self {
+        Self { meta: None, lease: (lease != 0).then_some(lease), ..self }
     }
 }
 
@@ -87,15 +95,29 @@ struct Line {
     key_b64: Option<String>,
     value: Option<String>,
     value_b64: Option<String>,
-    // Written by `Pair::with_meta` but ignored on input, because the store assigns new metadata on each put.
+    // Written by `Pair::with_meta` but not imported, because the store assigns new metadata on each put.
     #[serde(rename = "create_revision")]
     _create_revision: Option<IgnoredAny>,
-    #[serde(rename = "mod_revision")]
-    _mod_revision: Option<IgnoredAny>,
+    mod_revision: Option<IgnoredAny>,
     #[serde(rename = "version")]
     _version: Option<IgnoredAny>,
-    #[serde(rename = "lease")]
-    _lease: Option<IgnoredAny>,
+    // etcd's tools write signed numbers or strings.
+    lease: Option<serde_json::Value>,
+}
+
+/// A parsed key-value pair, with what an import needs of its metadata.
+#[doc(hidden)]
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Entry {
+    pub key: Vec<u8>,
+    pub value: Vec<u8>,
+    pub is_leased: bool,
+    /// Whether the key and the value were given as text, and both are valid base64.
+    pub may_be_base64: bool,
+    /// Whether the pair has a revision but no `lease` field. `kvctl` always writes both, while `etcdctl` omits a lease
+    /// of 0.
+    pub has_etcdctl_fields: bool,
 }
 
 type KeyAndValue = (Vec<u8>, Vec<u8>);
@@ -105,25 +127,38 @@ type KeyAndValue = (Vec<u8>, Vec<u8>);
 /// # Errors
 /// [`LineError`]: the line is not a key-value pair.
 pub fn parse(line: &[u8]) -> Result<(Vec<u8>, Vec<u8>), LineError> {
-    decode_pair(serde_json::from_slice(without_mark(line))?)
+    let entry = decode_entry(serde_json::from_slice(without_mark(line))?)?;
+    Ok((entry.key, entry.value))
+}
+
+/// Like [`next_entry`], but returns only the key and the value.
+#[doc(hidden)]
+pub fn parse_next(line: &mut &[u8]) -> Option<Result<KeyAndValue, LineError>> {
+    Some(next_entry(line)?.map(|entry| (entry.key, entry.value)))
 }
 
 /// Consumes the next key-value pair in `line`, and any trailing comma. Returns `None` if the rest is blank. A line can
 /// hold several pairs if files without a final newline were concatenated.
 #[doc(hidden)]
-pub fn parse_next(line: &mut &[u8]) -> Option<Result<KeyAndValue, LineError>> {
+pub fn next_entry(line: &mut &[u8]) -> Option<Result<Entry, LineError>> {
     *line = without_mark(line.trim_ascii_start());
     let mut pairs = serde_json::Deserializer::from_slice(line).into_iter();
     let first = pairs.next()?;
     let rest = line[pairs.byte_offset()..].trim_ascii_start();
     *line = rest.strip_prefix(b",").unwrap_or(rest);
-    Some(first.map_err(LineError::Json).and_then(decode_pair))
+    Some(first.map_err(LineError::Json).and_then(decode_entry))
 }
 
-fn decode_pair(line: Line) -> Result<KeyAndValue, LineError> {
-    let key = decode_field("key", line.key, line.key_b64)?;
-    let value = decode_field("value", line.value, line.value_b64)?;
-    Ok((key, value))
+fn decode_entry(line: Line) -> Result<Entry, LineError> {
+    let is_base64 =
+        |text: &Option<String>| text.as_ref().is_some_and(|text| BASE64_STANDARD.decode(text).is_ok());
+    Ok(Entry {
+        may_be_base64: is_base64(&line.key) && is_base64(&line.value),
+        has_etcdctl_fields: line.mod_revision.is_some() && line.lease.is_none(),
+        is_leased: line.lease.is_some_and(|lease| lease != 0 && lease != "0"),
+        key: decode_field("key", line.key, line.key_b64)?,
+        value: decode_field("value", line.value, line.value_b64)?,
+    })
 }
 
 fn decode_field(

@@ -74,7 +74,7 @@ impl TestBed {
         run(Command::new(env!("CARGO_BIN_EXE_kvctl")).args(arguments).env("KV_ENDPOINTS", endpoints), stdin)
     }
 
-    fn key_count(&self) -> usize {
+    pub(crate) fn key_count(&self) -> usize {
         let store = &self.fake.state().store;
         store.pairs(store.revision).count()
     }
@@ -136,7 +136,7 @@ fn a_value_is_read_back_unchanged_and_the_session_is_closed() {
     bed.run_with(&["put", "binary", "-"], &binary).exits_with(0);
     bed.run(&["get", "binary"]).prints(&binary);
     let file = bed.file("value", &binary[100..]);
-    bed.run(&["put", "file", &format!("@{file}")]).exits_with(0);
+    bed.run(&["put", "file", "--file", &file]).exits_with(0);
     bed.run(&["get", "file"]).prints(&binary[100..]);
     let key = OsStr::from_bytes(b"\xff");
     let mut kvctl = Command::new(env!("CARGO_BIN_EXE_kvctl"));
@@ -434,14 +434,13 @@ fn a_line_that_cannot_be_imported_is_reported_with_its_number_and_the_reason() {
         (r#"{"key":"k","key_b64":"aw==","value":""}"#, "line 2: has both key and key_b64"),
         (r#"{"key_b64":"!","value":""}"#, "line 2: key_b64 is not base64"),
         (r#"{"key":"k","value":"v","ttl":3}"#, "line 2: invalid key-value pair: unknown field `ttl`"),
-        (r#"{"key":"","value":"v"}"#, "line 2: not applied: key is 0 bytes"),
-        (&long, "line 2: not applied: value is 10485761 bytes (expected 0 to 10485760)"),
+        (r#"{"key":"","value":"v"}"#, "line 2: the key is 0 bytes"),
+        (&long, "line 2: the value is 10485761 bytes (expected at most 10485760): shorten or remove it"),
     ] {
         let run = bed.run_with(&["import", "-"], format!("{good}\n{bad}\n{good}\n").as_bytes());
-        run.exits_with(1)
-            .stderr_contains(error)
-            .stderr_contains("imported ")
-            .stderr_contains("run it again to continue");
+        assert!(!run.stderr.contains("run it again"), "{run:?}");
+        run.exits_with(1).stderr_contains(error).stderr_contains("nothing was imported");
+        assert_eq!(bed.key_count(), 0);
     }
     bed.run(&["import", "/nonexistent/file"])
         .exits_with(1)
@@ -494,19 +493,18 @@ fn bench_reports_rates_and_latencies() {
 fn a_signal_closes_the_session() {
     for (signal, code, message) in [("-INT", 130, "interrupted"), ("-TERM", 143, "terminated")] {
         let bed = TestBed::new();
+        bed.fake.script(|seen| if seen.is_tagged() { Action::Refuse(Refusal::Busy) } else { Action::Serve });
+        let file = bed.file("pairs", r#"{"key":"k","value":"v"}"#);
         let mut kvctl = Command::new(env!("CARGO_BIN_EXE_kvctl"));
-        kvctl.args(["-e", &bed.addresses[0], "import", "-"]);
-        let mut child = kvctl.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        let mut stdin = child.stdin.take().unwrap();
-        stdin.write_all(b"{\"key\":\"k\",\"value\":\"v\"}\n").unwrap();
-        // After the put has arrived, the import waits for more input, which the test does not send.
+        kvctl.args(["-e", &bed.addresses[0], "--timeout", "60s", "import", &file]);
+        let child = kvctl.stderr(Stdio::piped()).spawn().unwrap();
+        // The session is open once the put has arrived, and the import then keeps retrying.
         bed.runtime.block_on(bed.fake.wait_for(2));
         kill(&child, signal);
         let output = child.wait_with_output().unwrap();
         assert_eq!(output.status.code(), Some(code), "{output:?}");
         assert!(String::from_utf8_lossy(&output.stderr).contains(message), "{output:?}");
         assert!(bed.fake.state().store.sessions.is_empty());
-        drop(stdin);
     }
 }
 
@@ -516,7 +514,7 @@ fn a_signal_ends_a_put_that_waits_for_its_value() {
     let mut kvctl = Command::new(env!("CARGO_BIN_EXE_kvctl"));
     let fifo = bed.path("fifo");
     assert!(Command::new("mkfifo").arg(&fifo).status().unwrap().success());
-    kvctl.args(["-e", &bed.addresses[0], "put", "k", &format!("@{}", fifo.display())]);
+    kvctl.args(["-e", &bed.addresses[0], "put", "k", "--file"]).arg(&fifo);
     let child = kvctl.stderr(Stdio::piped()).spawn().unwrap();
     // Opening a named pipe for writing blocks until `kvctl` has opened it for reading.
     let writer = fs::File::create(&fifo).unwrap();

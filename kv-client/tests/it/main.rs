@@ -9,6 +9,7 @@ mod deadlines;
 mod failover;
 mod fake;
 mod hung_nodes;
+mod import;
 mod input;
 mod kvctl;
 mod leader;

@@ -45,12 +45,6 @@ async fn the_json_of_etcdctl_is_decoded_only_on_request() {
         .kvctl(&["import", path, "--format", "etcdctl"])
         .await
         .fails(1, &["cannot parse the input as the output of etcdctl"]);
-
-    fs::write(&file, r#"{"key":"YS9i","value":"MQ=="}"#).unwrap();
-    assert!(cluster.kvctl(&["import", path]).await.succeeds().err.contains("look like base64"));
-    assert_eq!(client.get("YS9i").await.unwrap().value.unwrap().bytes, "MQ==");
-    fs::write(&file, r#"{"key":"YS9i","value":"1"}"#).unwrap();
-    assert_eq!(cluster.kvctl(&["import", path]).await.succeeds().err, "");
 }
 
 #[tokio::test]
@@ -61,7 +55,7 @@ async fn import_accepts_any_encoding_and_a_keys_only_dump_erases_no_value() {
     let file = cluster.scratch().join("input.json");
     let import = async |bytes: Vec<u8>| {
         fs::write(&file, bytes).unwrap();
-        cluster.kvctl(&["import", file.to_str().unwrap(), "--format", "etcdctl"]).await.succeeds()
+        cluster.kvctl(&["import", file.to_str().unwrap(), "--format", "etcdctl"]).await
     };
     let value = async |key: &str| client.get(key).await.unwrap().value.unwrap().bytes;
     let response = r#"{"header":{},"kvs":[{"key":"YQ=="},{"key":"Yg==","value":"MQ=="}]}"#;
@@ -69,11 +63,11 @@ async fn import_accepts_any_encoding_and_a_keys_only_dump_erases_no_value() {
     let utf16 = |bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect();
     for bytes in [utf16(u16::to_le_bytes), utf16(u16::to_be_bytes), text.as_bytes().to_vec()] {
         client.put("a", "old").await.unwrap();
-        assert!(import(bytes).await.out.contains("imported 4 keys"));
+        assert!(import(bytes).await.succeeds().out.contains("imported 4 keys"));
         assert_eq!(value("a").await, "");
     }
     let output = import(br#"{"header":{},"kvs":[{"key":"Yg=="},{"key":"Yw=="}]}"#.to_vec()).await;
-    assert!(output.err.contains("--keys-only") && output.out.contains("imported 1 keys"), "{output:?}");
+    output.fails(1, &["nothing was imported", "--keys-only"]);
     assert_eq!(value("b").await, "1");
-    assert_eq!(value("c").await, "");
+    assert_eq!(client.get("c").await.unwrap().value, None);
 }

@@ -147,9 +147,18 @@ impl Fixture {
         eventually(&what, async || Some(run(&mut command)).filter(|said| said.code == Some(0))).await.out
     }
 
+    /// Runs an export and removes the field `lease`, which the exports of the fixtures lack.
+    async fn export(&self, node: usize, arguments: &str) -> String {
+        let without_lease = |line: &str| match line.rsplit_once(r#","lease":"#) {
+            Some((pair, _lease)) => format!("{pair}}}\n"),
+            None => format!("{line}\n"),
+        };
+        self.kvctl(node, arguments).await.lines().map(without_lease).collect()
+    }
+
     async fn has_its_data(&self) {
         for node in 1..=self.members() {
-            let keys = self.kvctl(node, "export").await;
+            let keys = self.export(node, "export").await;
             assert!(Some(keys) == self.text("expected.jsonl"), "{}: the keys of n{node} differ", self.name);
         }
         let members = self.kvctl(1, "member list").await;
@@ -168,7 +177,7 @@ impl Fixture {
             assert_eq!(found, expected, "{}", self.name);
         }
         if let Some(revision) = self.text("old-revision") {
-            let keys = self.kvctl(1, &format!("export --rev {}", revision.trim())).await;
+            let keys = self.export(1, &format!("export --rev {}", revision.trim())).await;
             assert!(Some(keys) == self.text("expected-old.jsonl"), "{}: the history differs", self.name);
             self.has_its_changes_from(revision.trim().parse().expect("a revision")).await;
         }
@@ -301,7 +310,7 @@ async fn a_cluster_of_release_0_1_9_opens_with_its_keys() {
     let mut fixture = Fixture::unpack("b3fae264-snapshot.tar.gz");
     fixture.move_to_own_network();
     fixture.start();
-    assert!(Some(fixture.kvctl(1, "export").await) == fixture.text("expected.jsonl"));
+    assert!(Some(fixture.export(1, "export").await) == fixture.text("expected.jsonl"));
     fixture.kvctl(1, "put new value").await;
 }
 

@@ -125,8 +125,8 @@ class Import:
             said += line
         raise AssertionError(f"the import has ended: {said}")
 
-    def finish(self) -> str:
+    def finish(self, code: int = 0) -> str:
         self.process.send_signal(signal.SIGINT)
         said, _ = self.process.communicate(timeout=60)
-        assert self.process.returncode == 0, said
+        assert self.process.returncode == code, said
         return said

@@ -258,8 +258,12 @@ def failures(site):
     cluster[leader].kill()
     write(etcd, requests, 100)
     call(etcd, "auth/role/add", {"name": "late"})
-    said = moving.finish()
+    said = moving.finish(code=1)
     assert "users or roles have changed" in said, said
+    call(Server(new[0]), "auth/role/add", {"name": "late"})
+    moving = Import(site, etcd.address, new)
+    moving.catch_up()
+    moving.finish()
     compare(etcd, Server(new[0]), [2, 27, requests.revision], requests)
 
 

@@ -14,6 +14,7 @@ macro_rules! say {
 }
 
 mod atomic_file;
+mod backing;
 mod browsing;
 mod cli;
 mod clients;

@@ -11,6 +11,7 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use crate::cluster::{Cluster, eventually, kvctl};
+use crate::users;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
@@ -149,4 +150,23 @@ async fn an_import_fails_when_a_lease_ends_only_in_the_new_cluster() {
     new.nodes[0].wait_for_value("key", b"1").await;
     new.client().revoke_lease(lease.id()).await.unwrap();
     assert_import_fails(importer, "did not renew lease").await;
+}
+
+#[tokio::test]
+async fn protected_keys_are_imported_only_into_a_protected_cluster() {
+    let [old, new] = [(); 2].map(|()| Cluster::start_with(1, &["--bcrypt-cost=4"]));
+    old.client().put("secret", "1").await.unwrap();
+    users::enable_auth(&old).await;
+    let import = |login: &[String]| {
+        let mut command = Command::from(kvctl());
+        command.args(["-e", &new.nodes[0].client, "--timeout", "20s"]).args(login);
+        command.args(["import", "--from-etcd", &old.nodes[0].client, "--from-user", "root"]);
+        command.env("KV_ETCD_PASSWORD", users::password("root"));
+        command.stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap()
+    };
+    assert_import_fails(import(&[]), "would let anyone read the keys").await;
+    assert_eq!(new.client().count("").await.unwrap().value, 0);
+    let _importer = import(&users::enable_auth(&new).await);
+    let root = users::client(&new, Some("root"));
+    eventually("the copy", async || root.get("secret").await.ok()?.value).await;
 }

@@ -169,3 +169,28 @@ async fn an_import_stops_when_the_revisions_would_differ() {
     source.compact(5).await.unwrap();
     assert_import_fails(import(&late, &old), "compacted").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_mirror_fails_until_it_has_the_users_and_roles_of_its_source() {
+    let old = Cluster::start(1);
+    old.kvctl(&["role", "add", "former"]).await.succeeds();
+    let new = clone_cluster(&old, &[], &[]).await;
+    let follow = async |value: &str| {
+        let importer = import(&new, &old);
+        old.client().put("key", value).await.unwrap();
+        new.nodes[0].wait_for_value("key", value.as_bytes()).await;
+        importer
+    };
+    let interrupt = |importer: &Child| {
+        kill_process(Pid::from_raw(importer.id().unwrap().cast_signed()).unwrap(), Signal::INT).unwrap();
+    };
+    let importer = follow("1").await;
+    old.kvctl(&["role", "del", "former"]).await.succeeds();
+    interrupt(&importer);
+    assert_import_fails(importer, "users or roles have changed").await;
+    assert_import_fails(import(&new, &old), "users or roles have changed").await;
+    new.kvctl(&["role", "del", "former"]).await.succeeds();
+    let importer = follow("2").await;
+    interrupt(&importer);
+    CommandOutput::new(importer.wait_with_output().await.unwrap(), Duration::ZERO).succeeds();
+}

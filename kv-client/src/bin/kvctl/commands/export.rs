@@ -19,7 +19,8 @@ pub(crate) struct ExportArgs {
     /// Output file, or - for standard output. The file is created or replaced only once the export is
     /// complete
     ///
-    /// The export is a consistent view of the store at one revision, unaffected by concurrent writes.
+    /// The export is a consistent view of the store at one revision, unaffected by concurrent writes. A key
+    /// with a lease gets the field lease, which makes import skip it.
     #[arg(default_value = "-")]
     file: PathBuf,
     /// Export only keys with this prefix
@@ -63,7 +64,7 @@ async fn write_pairs(
     let (mut keys, mut bytes) = (0_u64, 0);
     while let Some(page) = scan.next_page().await? {
         for record in &page.records {
-            let pair = Pair::new(&record.key, Some(&record.value));
+            let pair = Pair::new(&record.key, Some(&record.value)).with_lease(record.meta.lease);
             if is_stdout {
                 output::json(out, &pair)?;
             } else {

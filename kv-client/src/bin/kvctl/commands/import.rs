@@ -3,49 +3,47 @@
 
 mod etcd;
 mod etcdctl;
+mod lines;
+mod spool;
 mod window;
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
-use base64::prelude::{BASE64_STANDARD, Engine};
+use anyhow::{Context, Result, anyhow, ensure};
 use clap::{Args, ValueEnum};
 use indicatif::ProgressBar;
 use kv_client::Client;
-use kv_client::command::{Comparison, MAX_KEY_BYTES, MAX_VALUE_BYTES, Operation, Transaction};
-use kv_client::input::text::checked;
+use kv_client::command::{Limits, MAX_KEY_BYTES, MAX_VALUE_BYTES, Operation, Transaction};
 use tokio::fs::File;
-use tokio::io::{AsyncBufRead, AsyncRead, BufReader};
 use tokio::sync::mpsc::Receiver;
 use tokio::task::JoinSet;
 
-use crate::lines::Lines;
 use crate::options::Global;
-use crate::{jsonl, output, progress, value};
+use crate::{exit, output, progress, value};
 pub(crate) use etcd::{EtcdArgs, follow};
-use etcdctl::Pair;
+use lines::PairReader;
+use spool::Spool;
 use window::ByteWindow;
-
-/// The maximum line length. Fits the largest value even if JSON escaping expands every byte to six.
-const MAX_LINE_BYTES: usize = 64 << 20;
-
-const READ_BUFFER_BYTES: usize = 256 * 1024;
 
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
     /// File with one {"key":"..","value":".."} per line, or - for standard input. Use key_b64 or value_b64
     /// for base64
     ///
-    /// Each line becomes a put. Lines for the same key are applied in order, and the rest in parallel. An
-    /// interrupted import is safe to rerun. The output of kvctl get -o json is also accepted, but its
-    /// revisions, versions and leases are ignored.
+    /// The whole input is checked before the first write. Each line then becomes a put. Lines for the same key
+    /// are applied in order, and the rest in parallel. Keys with a lease are skipped, because their copies
+    /// would never expire. An interrupted import is safe to rerun. The output of kvctl get -o json is also
+    /// accepted, but its revisions and versions are ignored.
     #[arg(required_unless_present = "from_etcd")]
     file: Option<PathBuf>,
     /// Input format
     #[arg(long, value_enum, default_value = "jsonl", conflicts_with = "from_etcd")]
     format: InputFormat,
+    /// Store keys and values that look like base64 without decoding them, instead of refusing the input
+    #[arg(long, conflicts_with_all = ["from_etcd", "format"])]
+    literal: bool,
     #[command(flatten)]
     pub(crate) etcd: EtcdArgs,
     /// Maximum number of concurrent puts
@@ -57,66 +55,84 @@ pub(crate) struct ImportArgs {
 enum InputFormat {
     /// One key-value pair per line, as written by kvctl export
     Jsonl,
-    /// The output of etcdctl get -w json, in base64. Revisions and leases are ignored
+    /// The output of etcdctl get -w json, in base64. Revisions are ignored
     Etcdctl,
 }
 
+impl InputFormat {
+    /// What [`Pair::number`] counts.
+    const fn unit(self) -> &'static str {
+        match self {
+            Self::Jsonl => "line",
+            Self::Etcdctl => "pair",
+        }
+    }
+}
+
+struct Pair {
+    /// The position in the input, starting from 1.
+    number: u64,
+    key: Vec<u8>,
+    value: Vec<u8>,
+    is_leased: bool,
+}
+
+impl Pair {
+    const fn bytes(&self) -> usize {
+        self.key.len() + self.value.len()
+    }
+
+    /// Whether the pair needs `Client::wide_transaction`. The etcd API allows larger keys and values than `Client::put`.
+    const fn is_wide(&self) -> bool {
+        self.key.len() > MAX_KEY_BYTES || self.value.len() > MAX_VALUE_BYTES
+    }
+}
+
 enum Input {
-    Lines(PairReader<BufReader<Box<dyn AsyncRead + Unpin>>>),
-    Etcdctl { pairs: Receiver<Result<Pair>>, number: u64 },
+    Lines(PairReader),
+    Etcdctl(Receiver<Result<Pair>>),
+    Spool(Spool),
 }
 
 impl Input {
-    /// Opens the input, and returns its size for the progress bar if known.
-    async fn open(global: &Global, path: &Path, format: InputFormat) -> Result<(Self, Option<u64>)> {
-        let name = || path.display().to_string();
-        let file = if path == Path::new("-") {
+    async fn open(global: &Global, path: &Path, format: InputFormat) -> Result<Self> {
+        if path == Path::new("-") {
             value::check_stdin(global)?;
-            None
-        } else {
-            Some(File::open(path).await.with_context(name)?)
-        };
-        if format == InputFormat::Etcdctl {
-            let pairs = match file {
-                Some(file) => etcdctl::stream_pairs(file.into_std().await),
-                None => etcdctl::stream_pairs(std::io::stdin()),
-            };
-            return Ok((Self::Etcdctl { pairs, number: 0 }, None));
+            return Ok(match format {
+                InputFormat::Jsonl => Self::Lines(PairReader::new(Box::new(tokio::io::stdin()))),
+                InputFormat::Etcdctl => Self::Etcdctl(etcdctl::stream_pairs(std::io::stdin())),
+            });
         }
-        let (input, total): (Box<dyn AsyncRead + Unpin>, _) = match file {
-            Some(file) => {
-                let meta = file.metadata().await.with_context(name)?;
-                (Box::new(file), meta.is_file().then_some(meta.len()))
-            }
-            None => (Box::new(tokio::io::stdin()), None),
-        };
-        let lines = Lines::new(BufReader::with_capacity(READ_BUFFER_BYTES, input));
-        Ok((
-            Self::Lines(PairReader { lines, parsed: VecDeque::new(), number: 0, is_all_base64: true }),
-            total,
-        ))
+        let file = File::open(path).await.with_context(|| path.display().to_string())?;
+        Ok(match format {
+            InputFormat::Jsonl => Self::Lines(PairReader::new(Box::new(file))),
+            InputFormat::Etcdctl => Self::Etcdctl(etcdctl::stream_pairs(file.into_std().await)),
+        })
     }
 
-    /// Returns the next pair with its position: a line number, or an ordinal in etcdctl's output.
-    async fn next(&mut self) -> Result<Option<(u64, Pair)>> {
+    async fn next(&mut self) -> Result<Option<Pair>> {
         match self {
-            Self::Lines(pairs) => {
-                Ok(pairs.next().await?.map(|(key, value)| (pairs.number, (key, Some(value)))))
-            }
-            Self::Etcdctl { pairs, number } => {
-                *number += 1;
-                Ok(pairs.recv().await.transpose()?.map(|pair| (*number, pair)))
-            }
+            Self::Lines(pairs) => pairs.next().await,
+            Self::Etcdctl(pairs) => pairs.recv().await.transpose(),
+            Self::Spool(spool) => spool.pop(),
         }
     }
 }
 
 pub(crate) async fn import(client: &Client, global: &Global, args: ImportArgs) -> Result<()> {
-    let file = args.file.unwrap_or_default();
-    let (mut input, total) = Input::open(global, &file, args.format).await?;
+    let started = Instant::now();
+    let path = args.file.as_deref().unwrap_or(Path::new(""));
+    let input = Input::open(global, path, args.format).await?;
+    let is_rereadable = path != Path::new("-") && path.is_file();
+    let mut spool = (!is_rereadable).then(Spool::new);
+    let totals = check(client, input, &args, spool.as_mut()).await.context("nothing was imported")?;
+    let mut input = match spool {
+        Some(spool) => Input::Spool(spool),
+        None => Input::open(global, path, args.format).await?,
+    };
     let mut import = Import {
         client,
-        bar: progress::bytes(total),
+        bar: progress::bytes(Some(totals.bytes)),
         puts: JoinSet::new(),
         in_flight_keys: HashSet::new(),
         byte_window: ByteWindow::new(),
@@ -124,60 +140,95 @@ pub(crate) async fn import(client: &Client, global: &Global, args: ImportArgs) -
         bytes: 0,
         first_error: None,
     };
-    let started = Instant::now();
-    let result = import.run(&mut input, usize::from(args.window)).await;
+    let result = import.run(&mut input, &args).await;
     import.bar.finish_and_clear();
     let summary = import.summary(started.elapsed());
     if let Err(error) = result {
-        let outcome = if error.is::<kv_client::Error>() {
-            format!("import stopped early: {summary}; run it again to continue")
-        } else if import.imported == 0 {
-            "cannot read the input, so nothing was imported (kvctl import --help lists the formats)"
-                .to_owned()
-        } else {
-            format!("import stopped early: {summary}; fix the input, then run it again to continue")
-        };
-        bail!(error.context(outcome));
+        let remedy = if exit::is_timeout(&error) { "run it" } else { "fix the cause, then run it" };
+        return Err(error.context(format!("import stopped early: {summary}; {remedy} again to continue")));
     }
     output::message(summary)?;
-    if matches!(input, Input::Lines(PairReader { is_all_base64: true, .. })) && import.imported > 0 {
-        say!(
-            "hint: all keys and values look like base64, but were stored without decoding. To import the output \
-             of etcdctl get -w json, use --format etcdctl. To import base64 from JSON lines, use the fields \
-             key_b64 and value_b64"
-        );
+    if totals.leased > 0 {
+        say!("skipped {} keys that have a lease, because their copies would never expire", totals.leased);
     }
     Ok(())
 }
 
-/// Writes a key. The etcd API allows larger keys and values than `Client::put`, so oversized pairs are sent with
-/// `Client::wide_transaction`.
-async fn put(client: &Client, key: &[u8], value: &[u8]) -> Result<(), kv_client::Error> {
-    if key.len() <= MAX_KEY_BYTES && value.len() <= MAX_VALUE_BYTES {
-        return client.put(key, value).await.map(drop);
-    }
-    client.wide_transaction(Transaction::of(Operation::put(key, value))).await.map(drop)
+#[derive(Default)]
+struct Totals {
+    /// The size of the keys and values to write.
+    bytes: u64,
+    leased: u64,
 }
 
-/// Creates a key with an empty value. Returns false if the key exists.
-async fn create(client: &Client, key: &[u8]) -> Result<bool, kv_client::Error> {
-    let mut transaction = Transaction::of(Operation::put(key, b""));
-    transaction.compare.push(Comparison::absent(key));
-    let response = if key.len() <= MAX_KEY_BYTES {
-        client.transaction(transaction).await?
-    } else {
-        client.wide_transaction(transaction).await?
-    };
-    Ok(response.value.succeeded)
+/// Reads the whole input, so that bad input is refused before the first write. Copies the pairs to write to `spool`.
+async fn check(
+    client: &Client,
+    mut input: Input,
+    args: &ImportArgs,
+    mut spool: Option<&mut Spool>,
+) -> Result<Totals> {
+    let unit = args.format.unit();
+    let mut totals = Totals::default();
+    let mut widest: Option<Pair> = None;
+    while let Some(pair) = input.next().await? {
+        if pair.is_leased {
+            totals.leased += 1;
+            continue;
+        }
+        check_lengths(&pair).with_context(|| format!("{unit} {}", pair.number))?;
+        totals.bytes += pair.bytes() as u64;
+        if let Some(spool) = &mut spool {
+            spool.push(&pair)?;
+        }
+        if pair.is_wide() && widest.as_ref().is_none_or(|widest| pair.bytes() > widest.bytes()) {
+            widest = Some(pair);
+        }
+    }
+    ensure!(
+        args.literal || !matches!(&input, Input::Lines(pairs) if pairs.looks_undecoded()),
+        "the keys and values look like base64: pass the whole output of etcdctl get -w json with --format \
+         etcdctl, or name the fields key_b64 and value_b64. To store the text as it is, add --literal"
+    );
+    if let Some(Pair { number, key, value, .. }) = &widest {
+        // Only the cluster knows its limit. It checks both branches of a transaction, and this one never runs.
+        let probe = Transaction::default().or_else(Operation::put(key, value));
+        client.wide_transaction(probe).await.with_context(|| {
+            format!("{unit} {number}: the cluster does not take a pair of this size (see kvd's --max-request-bytes)")
+        })?;
+    }
+    Ok(totals)
+}
+
+fn check_lengths(Pair { key, value, .. }: &Pair) -> Result<()> {
+    let Limits { key_bytes, value_bytes, .. } = Limits::WIDE;
+    ensure!(
+        (1..=key_bytes).contains(&key.len()),
+        "the key is {} bytes (expected 1 to {key_bytes}): change or remove it",
+        key.len()
+    );
+    ensure!(
+        value.len() <= value_bytes,
+        "the value is {} bytes (expected at most {value_bytes}): shorten or remove it",
+        value.len()
+    );
+    Ok(())
+}
+
+async fn put(client: &Client, pair: &Pair) -> Result<(), kv_client::Error> {
+    if pair.is_wide() {
+        return client
+            .wide_transaction(Transaction::of(Operation::put(&pair.key, &pair.value)))
+            .await
+            .map(drop);
+    }
+    client.put(&pair.key, &pair.value).await.map(drop)
 }
 
 struct PutOutcome {
-    line: u64,
-    key: Vec<u8>,
-    value_bytes: usize,
+    pair: Pair,
     latency: Duration,
-    /// Whether the key was written.
-    result: Result<bool, kv_client::Error>,
+    result: Result<(), kv_client::Error>,
 }
 
 struct Import<'a> {
@@ -195,72 +246,66 @@ struct Import<'a> {
 impl Import<'_> {
     /// Reads lines and writes their keys until the end of the input or the first error. Then waits
     /// for all puts in flight.
-    async fn run(&mut self, input: &mut Input, window: usize) -> Result<()> {
+    async fn run(&mut self, input: &mut Input, args: &ImportArgs) -> Result<()> {
         let mut read_result = Ok(());
         while self.first_error.is_none() {
             match input.next().await {
-                Ok(Some((number, (key, value)))) => self.put(number, key, value, window).await,
+                Ok(Some(pair)) if pair.is_leased => {}
+                Ok(Some(pair)) => self.put(pair, usize::from(args.window)).await,
                 Ok(None) => break,
                 Err(error) => {
                     read_result = Err(error);
                     break;
                 }
             }
-            self.bar.set_position(match input {
-                Input::Lines(pairs) => pairs.lines.bytes_read,
-                Input::Etcdctl { .. } => self.bytes,
-            });
         }
         while self.finish_one().await {}
         match self.first_error.take() {
-            Some((number, error)) => {
-                let unit = if matches!(input, Input::Lines(_)) { "line" } else { "pair" };
-                Err(anyhow!(error).context(format!("{unit} {number}")))
-            }
+            Some((number, error)) => Err(anyhow!(error).context(format!("{} {number}", args.format.unit()))),
             None => read_result,
         }
     }
 
     /// Starts a put. First waits until the number and the size of the puts in flight are below their limits, and no put
-    /// of the same key is in flight. If `value` is `None`, the key is written only if it does not exist yet.
-    async fn put(&mut self, line: u64, key: Vec<u8>, value: Option<Vec<u8>>, window: usize) {
-        while self.puts.len() >= window || self.byte_window.is_full() || self.in_flight_keys.contains(&key) {
+    /// of the same key is in flight.
+    async fn put(&mut self, pair: Pair, window: usize) {
+        while self.puts.len() >= window
+            || self.byte_window.is_full()
+            || self.in_flight_keys.contains(&pair.key)
+        {
             self.finish_one().await;
         }
         // Stop after the first failure. If the cluster is down, another put would only time out and delay the exit.
         if self.first_error.is_some() {
             return;
         }
-        self.in_flight_keys.insert(key.clone());
-        let value_bytes = value.as_ref().map_or(0, Vec::len);
-        self.byte_window.start(key.len() + value_bytes);
+        self.in_flight_keys.insert(pair.key.clone());
+        self.byte_window.start(pair.bytes());
         let client = self.client.clone();
         self.puts.spawn(async move {
             let started = Instant::now();
-            let result = match value {
-                Some(value) => put(&client, &key, &value).await.map(|()| true),
-                None => create(&client, &key).await,
-            };
-            PutOutcome { line, key, value_bytes, latency: started.elapsed(), result }
+            let result = put(&client, &pair).await;
+            PutOutcome { pair, latency: started.elapsed(), result }
         });
     }
 
     /// Waits for one put to finish. Returns false if none is in flight.
     async fn finish_one(&mut self) -> bool {
         let Some(joined) = self.puts.join_next().await else { return false };
-        let put = joined.expect("a put neither panics nor is aborted");
-        self.in_flight_keys.remove(&put.key);
-        self.byte_window.finish(put.key.len() + put.value_bytes, put.latency);
-        match put.result {
-            Ok(true) => {
+        let PutOutcome { pair, latency, result } = joined.expect("a put neither panics nor is aborted");
+        self.in_flight_keys.remove(&pair.key);
+        self.byte_window.finish(pair.bytes(), latency);
+        match result {
+            Ok(()) => {
                 self.imported += 1;
-                self.bytes += (put.key.len() + put.value_bytes) as u64;
+                self.bytes += pair.bytes() as u64;
+                self.bar.set_position(self.bytes);
                 self.bar.set_message(format!("{} keys", self.imported));
             }
-            Err(error) if self.first_error.as_ref().is_none_or(|(line, _)| put.line < *line) => {
-                self.first_error = Some((put.line, error));
+            Err(error) if self.first_error.as_ref().is_none_or(|(number, _)| pair.number < *number) => {
+                self.first_error = Some((pair.number, error));
             }
-            Ok(false) | Err(_) => {}
+            Err(_later) => {}
         }
         true
     }
@@ -268,70 +313,5 @@ impl Import<'_> {
     fn summary(&self, elapsed: Duration) -> String {
         let (keys, megabytes) = (self.imported, self.bytes as f64 / 1e6);
         format!("imported {keys} keys ({megabytes:.1} MB) in {:.2} s", elapsed.as_secs_f64())
-    }
-}
-
-/// Reads key-value pairs from the input, skipping empty lines.
-struct PairReader<R> {
-    lines: Lines<R>,
-    /// The remaining keys and values of the current line.
-    parsed: VecDeque<(Vec<u8>, Vec<u8>)>,
-    /// The number of the current line, starting from 1.
-    number: u64,
-    is_all_base64: bool,
-}
-
-impl<R: AsyncBufRead + Unpin> PairReader<R> {
-    async fn next(&mut self) -> Result<Option<(Vec<u8>, Vec<u8>)>> {
-        while self.parsed.is_empty() {
-            self.number += 1;
-            let number = self.number;
-            if !self.read_line().await.with_context(|| format!("line {number}"))? {
-                break;
-            }
-        }
-        Ok(self.parsed.pop_front())
-    }
-
-    /// Parses the next line. Returns false at the end of the input.
-    async fn read_line(&mut self) -> Result<bool> {
-        let line = self.lines.next(MAX_LINE_BYTES).await?;
-        ensure!(
-            line.len() <= MAX_LINE_BYTES,
-            "the line is longer than {MAX_LINE_BYTES} bytes, too long for a valid key-value pair"
-        );
-        let mut rest = line;
-        while let Some(pair) = jsonl::parse_next(&mut rest) {
-            let (key, value) = pair.map_err(|error| explain_parse_error(line, error))?;
-            let is_base64 = |bytes| BASE64_STANDARD.decode(bytes).is_ok();
-            self.is_all_base64 = self.is_all_base64 && is_base64(&key) && is_base64(&value);
-            self.parsed.push_back((key, value));
-        }
-        Ok(!line.is_empty())
-    }
-}
-
-/// Replaces a parse error with a more helpful one if the input has the wrong encoding or JSON layout.
-fn explain_parse_error(line: &[u8], error: jsonl::LineError) -> anyhow::Error {
-    match checked(line).map(str::trim) {
-        Err(encoding) => encoding.into(),
-        Ok(text) if text.starts_with('[') => {
-            anyhow!(
-                "expected one key-value pair per line, but the input is a JSON array: convert it with jq -c \
-                 '.[]'"
-            )
-        }
-        Ok(text) if text.starts_with(r#"{"header":"#) => {
-            anyhow!(
-                "expected one key-value pair per line, but the input is etcdctl output: add --format etcdctl"
-            )
-        }
-        Ok("{") => {
-            anyhow!(
-                "expected one key-value pair per line, but the object spans several lines: convert the input \
-                 with jq -c ."
-            )
-        }
-        Ok(_) => error.into(),
     }
 }

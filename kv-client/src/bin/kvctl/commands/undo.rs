@@ -5,7 +5,6 @@
 //! they are first saved to a plan file, because the undo's own writes can trigger compaction of the history that the
 //! steps come from.
 
-mod backing;
 mod backup;
 mod conflicts;
 mod history;

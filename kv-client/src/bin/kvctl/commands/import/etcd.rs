@@ -98,7 +98,7 @@ impl EtcdArgs {
 pub(crate) async fn follow(client: &Client, global: &Global, args: EtcdArgs) -> Result<u8> {
     let mut signals = Signals::new().context("cannot install signal handlers")?;
     if args.keep_revisions {
-        return revisions::follow(client, args, global.timeout, signals).await;
+        return revisions::follow(client, global, args, signals).await;
     }
     let aborted = || format!("the import is incomplete ({RESTART_REMEDY})");
     let (mut mirror, revision) = tokio::select! {
@@ -128,17 +128,13 @@ async fn start<'a>(client: &'a Client, global: &Global, args: EtcdArgs) -> Resul
     ensure!(
         is_empty,
         "cannot import: the cluster already contains keys. If it was restored from an etcd snapshot, add \
-         --keep-revisions. Otherwise, delete the keys first with {} \"\"",
-        global.subcommand("del --prefix")
+         --keep-revisions. Otherwise, delete the keys first with {}",
+        global.subcommand("del --all")
     );
-    if args.from_user.is_some() && !client.access().await?.enabled {
-        say!(
-            "warning: users and roles are not copied, and authentication is disabled in the new cluster: see kvctl \
-             auth"
-        );
-    }
+    let mut source = Source::connect(args, global.timeout).await?;
+    check_protection(&mut source, client, global).await?;
     let mut mirror = Mirror {
-        source: Source::connect(args, global.timeout).await?,
+        source,
         client,
         leases: Leases::new(client),
         keys: 0,
@@ -151,6 +147,22 @@ async fn start<'a>(client: &'a Client, global: &Global, args: EtcdArgs) -> Resul
         mirror.keys
     );
     Ok((mirror, revision))
+}
+
+/// Refuses to copy keys that etcd protects into a cluster where anyone could read them.
+async fn check_protection(source: &mut Source, client: &Client, global: &Global) -> Result<()> {
+    let has_auth = source.has_auth().await;
+    let loses_mutual_tls = source.uses_certificate() && global.tls.tls_cert.is_none();
+    if has_auth || loses_mutual_tls {
+        ensure!(
+            client.access().await?.enabled,
+            "cannot import: etcd requires {}, but the new cluster would let anyone read the keys. First create the \
+             users there, and run {}",
+            if has_auth { "a login" } else { "a client certificate" },
+            global.subcommand("auth enable")
+        );
+    }
+    Ok(())
 }
 
 /// Checks that the new cluster has the same data as etcd. `copied` is the last etcd revision that the import

@@ -4,17 +4,15 @@
 
 use std::fmt;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
-use std::mem::take;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context, Result, ensure};
 use kv_client::browsing::Binary;
 use kv_client::input::text::{Decoder, MARK};
 use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
-/// A key and its value. The value is `None` if the input omits all values.
-pub(super) type Pair = (Vec<u8>, Option<Vec<u8>>);
+use super::Pair;
 
 /// How many parsed pairs may be queued. Each can be megabytes long.
 const BUFFERED_PAIRS: usize = 16;
@@ -28,21 +26,46 @@ pub(super) fn stream_pairs(input: impl Read + Send + 'static) -> Receiver<Result
             decoder: Decoder::default(),
             decoded: Cursor::default(),
         };
-        let mut json = serde_json::Deserializer::from_reader(BufReader::new(text));
-        // Empty input is an error, because etcdctl prints nothing only if it fails.
-        loop {
-            if let Err(error) = json.deserialize_map(ResponseVisitor(&sender)) {
-                _ = sender.blocking_send(Err(anyhow!(
-                    "cannot parse the input as the output of etcdctl get -w json: {error}"
-                )));
-                break;
-            }
-            if json.end().is_ok() {
-                break;
-            }
+        if let Err(error) = read_responses(text, &sender) {
+            _ = sender.blocking_send(Err(error));
         }
     });
     receiver
+}
+
+/// Fails if a response lacks keys or values. The pages of one range pass, if each continues the previous one.
+fn read_responses(text: impl Read, sender: &Sender<Result<Pair>>) -> Result<()> {
+    const TRUNCATED: &str = "etcdctl's --limit has cut off some keys: dump them without --limit, or add all later pages \
+        in order and from the same --rev";
+    let mut json = serde_json::Deserializer::from_reader(BufReader::new(text));
+    let mut earlier_pairs = 0;
+    let mut missing = None;
+    // Empty input is an error, because etcdctl prints nothing only if it fails.
+    loop {
+        let mut response = Response {
+            sender,
+            earlier_pairs,
+            pairs: 0,
+            has_values: false,
+            has_empty_value: false,
+            more: false,
+            count: 0,
+        };
+        json.deserialize_map(&mut response)
+            .context("cannot parse the input as the output of etcdctl get -w json")?;
+        ensure!(missing.is_none_or(|missing| missing == response.count), TRUNCATED);
+        ensure!(
+            response.has_values || !response.has_empty_value,
+            "no key of a response has a value, as with etcdctl get --keys-only: dump the values too. If they really \
+             are empty, convert the input with jq -c '.kvs[] | {{key_b64: .key, value_b64: (.value // \"\"), lease}}'"
+        );
+        missing = response.more.then(|| response.count.saturating_sub(response.pairs));
+        earlier_pairs += response.pairs;
+        if json.end().is_ok() {
+            ensure!(missing.is_none(), TRUNCATED);
+            return Ok(());
+        }
+    }
 }
 
 /// Converts the input to UTF-8 and strips all byte order marks, since concatenated files may contain several.
@@ -81,16 +104,30 @@ impl<R: BufRead> Read for Utf8Reader<R> {
     }
 }
 
-/// A pair in etcdctl's output, which omits `value` when it is empty.
+/// A pair in etcdctl's output, which omits an empty `value` and a `lease` of 0.
 #[derive(Deserialize)]
 struct KeyValue {
     key: Binary,
     value: Option<Binary>,
+    #[serde(default)]
+    lease: i64,
 }
 
-struct ResponseVisitor<'a>(&'a Sender<Result<Pair>>);
+/// The response that is being parsed.
+struct Response<'a> {
+    sender: &'a Sender<Result<Pair>>,
+    /// The number of pairs in the earlier responses.
+    earlier_pairs: u64,
+    pairs: u64,
+    has_values: bool,
+    /// Whether a key without a lease has no value. Leased keys are skipped, and those of a lock have none.
+    has_empty_value: bool,
+    more: bool,
+    /// The number of keys in the range, including those beyond `--limit`.
+    count: u64,
+}
 
-impl<'de> Visitor<'de> for ResponseVisitor<'_> {
+impl<'de> Visitor<'de> for &mut Response<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -100,13 +137,10 @@ impl<'de> Visitor<'de> for ResponseVisitor<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<(), A::Error> {
         while let Some(name) = fields.next_key::<String>()? {
             match &*name {
-                "kvs" => fields.next_value_seed(KvsVisitor(self.0))?,
-                "more" => {
-                    if fields.next_value()? {
-                        say!("warning: this etcdctl output was truncated by --limit, so keys are missing");
-                    }
-                }
-                "header" | "count" => _ = fields.next_value::<IgnoredAny>()?,
+                "kvs" => fields.next_value_seed(KvsVisitor(self))?,
+                "more" => self.more = fields.next_value()?,
+                "count" => self.count = fields.next_value()?,
+                "header" => _ = fields.next_value::<IgnoredAny>()?,
                 _ => return Err(A::Error::unknown_field(&name, &["header", "kvs", "more", "count"])),
             }
         }
@@ -114,9 +148,9 @@ impl<'de> Visitor<'de> for ResponseVisitor<'_> {
     }
 }
 
-struct KvsVisitor<'a>(&'a Sender<Result<Pair>>);
+struct KvsVisitor<'a, 'b>(&'a mut Response<'b>);
 
-impl<'de> DeserializeSeed<'de> for KvsVisitor<'_> {
+impl<'de> DeserializeSeed<'de> for KvsVisitor<'_, '_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
@@ -124,7 +158,7 @@ impl<'de> DeserializeSeed<'de> for KvsVisitor<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for KvsVisitor<'_> {
+impl<'de> Visitor<'de> for KvsVisitor<'_, '_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -132,28 +166,22 @@ impl<'de> Visitor<'de> for KvsVisitor<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut pairs: A) -> Result<(), A::Error> {
-        let send = |key, value| {
-            self.0.blocking_send(Ok((key, value))).map_err(|_closed| A::Error::custom("the import has ended"))
-        };
-        // A missing `value` field means either an empty value or `--keys-only` output. Hold the keys back until some
-        // pair has a value, which rules out `--keys-only`.
-        let mut pending_keys = Vec::new();
-        let mut has_values = false;
-        while let Some(KeyValue { key, value }) = pairs.next_element()? {
-            has_values |= value.is_some();
-            if has_values {
-                take(&mut pending_keys).into_iter().try_for_each(|key| send(key, Some(Vec::new())))?;
-                send(key.0, Some(value.map(|value| value.0).unwrap_or_default()))?;
-            } else {
-                pending_keys.push(key.0);
-            }
+        let Self(response) = self;
+        while let Some(KeyValue { key, value, lease }) = pairs.next_element()? {
+            response.pairs += 1;
+            response.has_values |= value.is_some();
+            let pair = Pair {
+                number: response.earlier_pairs + response.pairs,
+                key: key.0,
+                value: value.map(|value| value.0).unwrap_or_default(),
+                is_leased: lease != 0,
+            };
+            response.has_empty_value |= !pair.is_leased && pair.value.is_empty();
+            response
+                .sender
+                .blocking_send(Ok(pair))
+                .map_err(|_closed| A::Error::custom("the import has ended"))?;
         }
-        if !pending_keys.is_empty() {
-            say!(
-                "warning: no key has a value, so the input may be from etcdctl get --keys-only. New keys get an \
-                 empty value, and existing keys are unchanged"
-            );
-        }
-        pending_keys.into_iter().try_for_each(|key| send(key, None))
+        Ok(())
     }
 }

@@ -19,9 +19,9 @@ use kv_client::undo::{Action, Plan, Step};
 use serde::{Deserialize, Serialize};
 
 use super::Undo;
-use super::backing::Backing;
 use super::request::{AsOf, Request};
 use super::storage::{self, Spool};
+use crate::backing::Backing;
 
 const MAGIC: &[u8; 8] = b"kvundo1\n";
 const RECORD_HEAD_BYTES: u64 = 8;

@@ -12,7 +12,7 @@ use kv_client::system_memory::{Cgroup, is_on_tmpfs};
 use tempfile::TempPath;
 
 use super::Undo;
-use super::backing::Backing;
+use crate::backing::Backing;
 use crate::state_dir;
 
 const NAME_PREFIX: &str = "kvctl-undo-";

@@ -20,7 +20,8 @@ use tokio::time::{Instant, sleep_until};
 use super::leases::{Leases, run_batched};
 use super::replay::{self, Change, check_revision};
 use super::source::Source;
-use super::{EtcdArgs, LEASE_CHECK_INTERVAL, MAX_BATCH_BYTES, RESTORE_REMEDY, compare};
+use super::{EtcdArgs, LEASE_CHECK_INTERVAL, MAX_BATCH_BYTES, RESTORE_REMEDY, check_protection, compare};
+use crate::options::Global;
 use crate::output;
 use crate::signals::Signals;
 
@@ -32,8 +33,8 @@ const RESUME_REMEDY: &str = "run the same command again to continue";
 /// Mirrors etcd until a signal arrives, then catches up and exits. A second signal aborts.
 pub(super) async fn follow(
     client: &Client,
+    global: &Global,
     args: EtcdArgs,
-    timeout: Duration,
     mut signals: Signals,
 ) -> Result<u8> {
     let cutover = Notify::new();
@@ -44,7 +45,7 @@ pub(super) async fn follow(
         signals.next().await
     };
     let import = async {
-        let mut replayer = Replayer::start(client, args, timeout).await?;
+        let mut replayer = Replayer::start(client, global, args).await?;
         let newest = replayer.source.revision().await?;
         replayer.follow(newest, &Notify::new()).await?;
         say!(
@@ -69,11 +70,13 @@ struct Replayer<'a> {
 }
 
 impl<'a> Replayer<'a> {
-    async fn start(client: &'a Client, args: EtcdArgs, timeout: Duration) -> Result<Self> {
-        let mut source = Source::connect(args, timeout).await?;
+    async fn start(client: &'a Client, global: &Global, args: EtcdArgs) -> Result<Self> {
+        let mut source = Source::connect(args, global.timeout).await?;
         // Check that etcd is readable before renewing any lease. A lease restored with `--hold-leases` goes back to its
         // normal TTL once it is renewed, and would then expire if the import failed here.
         source.revision().await?;
+        check_protection(&mut source, client, global).await?;
+        check_same_access(&mut source, client).await?;
         let leases = Leases::new(client);
         for lease in client.leases().await? {
             leases.add_due(lease.lease.cast_signed(), Duration::from_millis(lease.ttl_ms));
@@ -201,14 +204,7 @@ impl<'a> Replayer<'a> {
         self.sync_leases().await?;
         // Reset every TTL, because a client that just renewed its lease in etcd expects the full duration.
         self.leases.renew_all().await?;
-        if let Some(theirs) = self.source.auth_status().await {
-            let ours = self.client.access().await?;
-            if (ours.enabled, ours.revision + 1) != (theirs.enabled, theirs.auth_revision) {
-                say!(
-                    "warning: users or roles have changed since the snapshot: repeat these changes in the new cluster"
-                );
-            }
-        }
+        check_same_access(&mut self.source, self.client).await?;
         let (revision, ours, (newest, keys)) =
             (self.revision, self.client.count("").await?, self.source.count().await?);
         check_revision(ours.revision, revision)?;
@@ -227,6 +223,19 @@ impl<'a> Replayer<'a> {
              start them"
         ))
     }
+}
+
+/// Fails if etcd's users or roles have changed since the snapshot, because a watch does not report such changes. The
+/// new cluster would still admit a deleted user.
+async fn check_same_access(source: &mut Source, client: &Client) -> Result<()> {
+    let Some(theirs) = source.auth_status().await else { return Ok(()) };
+    let ours = client.access().await?;
+    ensure!(
+        ours.enabled == theirs.enabled && ours.revision + 1 == theirs.auth_revision,
+        "users or roles have changed since the snapshot: repeat these changes in the new cluster and \
+         {RESUME_REMEDY}, or {RESTORE_REMEDY}"
+    );
+    Ok(())
 }
 
 /// Waits for changes after revision `last`, batching any others that are already available. Cancel-safe.

@@ -160,6 +160,15 @@ impl Source {
         self.call("etcdserverpb.Auth/AuthStatus", &AuthStatusRequest {}).await.ok()
     }
 
+    /// Whether authentication is enabled. If etcd does not say, a successful login shows it.
+    pub(super) async fn has_auth(&mut self) -> bool {
+        self.auth_status().await.map_or(self.args.from_user.is_some(), |status| status.enabled)
+    }
+
+    pub(super) const fn uses_certificate(&self) -> bool {
+        self.args.from_cert.is_some()
+    }
+
     /// Watches all keys for changes after revision `last`.
     fn watch(&self, last: i64) -> Result<Call<WatchRequest, WatchResponse>> {
         let watch = self.grpc.open("etcdserverpb.Watch/Watch")?;

@@ -1,4 +1,4 @@
-//! The backing storage of an undo plan: a file, or memory.
+//! The backing storage of an undo plan, or of an import from a pipe: a file, or memory.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -9,7 +9,7 @@ use memmap2::MmapMut;
 
 const BLOCK_BYTES: usize = 1 << 20;
 
-pub(super) enum Backing {
+pub(crate) enum Backing {
     File(File),
     /// Blocks of anonymous memory that can be freed individually. An in-memory file would be counted towards the memory
     /// use of a kvd node in the same container. To free memory, that node would compact the history that the undo is
@@ -18,7 +18,7 @@ pub(super) enum Backing {
 }
 
 impl Backing {
-    pub(super) fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+    pub(crate) fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let blocks = match self {
             Self::File(file) => return file.read_exact_at(buffer, offset),
             Self::Memory(blocks) => blocks.borrow(),
@@ -34,7 +34,7 @@ impl Backing {
     }
 
     /// Writes `bytes` at `offset`, which must not exceed the current length.
-    pub(super) fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+    pub(crate) fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let mut blocks = match self {
             Self::File(file) => return file.write_all_at(bytes, offset),
             Self::Memory(blocks) => blocks.borrow_mut(),
@@ -53,7 +53,7 @@ impl Backing {
     }
 
     /// Frees the memory blocks before `offset`. Does nothing for a file.
-    pub(super) fn release_before(&self, offset: u64) {
+    pub(crate) fn release_before(&self, offset: u64) {
         if let Self::Memory(blocks) = self {
             let mut blocks = blocks.borrow_mut();
             blocks[..offset as usize / BLOCK_BYTES].iter_mut().rev().map_while(Option::take).for_each(drop);
