@@ -4,13 +4,16 @@ use std::net::TcpListener;
 use std::process::Stdio;
 use std::time::Duration;
 
+use kv_client::command::Secret;
+use kv_client::protocol::Credentials;
+use kv_client::{Client, Options};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::cluster::{Cluster, WAIT_TIMEOUT, eventually, free_addresses, kvctl};
 use crate::operator::CommandOutput;
-use crate::slow;
+use crate::{slow, users};
 
 /// Starts three nodes that advertise these client addresses.
 async fn start_advertising(addresses: &[String]) -> Cluster {
@@ -186,4 +189,39 @@ async fn a_member_that_answers_slowly_is_not_blamed_on_a_port_forward() {
         status.err.contains("(try a longer --timeout): n3").then_some(())
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_password_stays_in_the_tunnel() {
+    let addresses = free_addresses(3);
+    let mut cluster = start_advertising(&addresses).await;
+    let leader = leader(&cluster).await;
+    let root = users::enable_auth(&cluster).await.join(" ");
+    let follower = (leader + 1) % 3;
+    let outside: Vec<_> = addresses.iter().map(|address| TcpListener::bind(address).unwrap()).collect();
+    let joining = cluster.add();
+    cluster.nodes[joining].wait_for_status().await;
+    let run = async |line: &str| run_via(&cluster, follower, &format!("--timeout 20s {root} {line}")).await;
+    for line in ["put key value", "incr count", "ls", "member list", "--endpoints-only status"] {
+        run(line).await.succeeds();
+    }
+    let doctor = run("doctor --seconds 0").await;
+    assert!(doctor.out.contains("the password goes only to --endpoints"), "{doctor:?}");
+
+    let password = Secret(users::password("root"));
+    let credentials = Some(Credentials::Password { user: "root".to_owned(), password });
+    let options =
+        Options { credentials, deadline: WAIT_TIMEOUT, connect_timeout: WAIT_TIMEOUT, ..Options::default() };
+    let client = Client::new([&cluster.nodes[follower].client], options).unwrap();
+    let revision = client.put("key", "library").await.unwrap().revision;
+    client.watch("key").since(revision).next().await.unwrap();
+
+    let node = &cluster.nodes[joining];
+    run(&format!("member add {} --learner --peer {} --client {}", node.name, node.peer, node.client))
+        .await
+        .succeeds();
+    for listener in outside {
+        listener.set_nonblocking(true).unwrap();
+        assert_eq!(listener.accept().unwrap_err().kind(), std::io::ErrorKind::WouldBlock);
+    }
 }
