@@ -71,3 +71,16 @@ async fn import_accepts_any_encoding_and_a_keys_only_dump_erases_no_value() {
     assert_eq!(value("b").await, "1");
     assert_eq!(client.get("c").await.unwrap().value, None);
 }
+
+#[tokio::test]
+async fn a_value_above_the_limit_of_the_cluster_is_refused_before_the_first_write() {
+    let cluster = Cluster::start(1);
+    cluster.leader().await;
+    let file = cluster.scratch().join("input.json");
+    let long = "x".repeat(2 << 20);
+    fs::write(&file, format!(r#"{{"key":"a","value":"1"}}{{"key":"b","value":"{long}"}}"#)).unwrap();
+    let output = cluster.kvctl(&["import", file.to_str().unwrap()]).await;
+    assert!(!output.err.contains("run it again"), "{output:?}");
+    output.fails(1, &["nothing was imported: line 1", "--max-request-bytes"]);
+    assert_eq!(cluster.client().count("").await.unwrap().value, 0);
+}

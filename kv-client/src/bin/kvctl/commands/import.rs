@@ -11,11 +11,12 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Args, ValueEnum};
 use indicatif::ProgressBar;
-use kv_client::Client;
 use kv_client::command::{Limits, MAX_KEY_BYTES, MAX_VALUE_BYTES, Operation, Transaction};
+use kv_client::protocol::Refusal;
+use kv_client::{Cause, Client, Problem};
 use tokio::fs::File;
 use tokio::sync::mpsc::Receiver;
 use tokio::task::JoinSet;
@@ -190,14 +191,22 @@ async fn check(
         "the keys and values look like base64: pass the whole output of etcdctl get -w json with --format \
          etcdctl, or name the fields key_b64 and value_b64. To store the text as it is, add --literal"
     );
-    if let Some(Pair { number, key, value, .. }) = &widest {
-        // Only the cluster knows its limit. It checks both branches of a transaction, and this one never runs.
-        let probe = Transaction::default().or_else(Operation::put(key, value));
-        client.wide_transaction(probe).await.with_context(|| {
-            format!("{unit} {number}: the cluster does not take a pair of this size (see kvd's --max-request-bytes)")
-        })?;
+    if let Some(pair) = &widest {
+        check_cluster_limit(client, pair).await.with_context(|| format!("{unit} {}", pair.number))?;
     }
     Ok(totals)
+}
+
+/// Only the cluster knows its size limit. It checks both branches of a transaction, so the put need not run.
+async fn check_cluster_limit(client: &Client, pair: &Pair) -> Result<()> {
+    let probe = Transaction::default().or_else(Operation::put(&pair.key, &pair.value));
+    let result = client.wide_transaction(probe).await;
+    if let Err(kv_client::Error::NotApplied(Cause::Refused(refused))) = &result
+        && let Problem::Refused(reason @ Refusal::BadRequest(_)) = &refused.problem
+    {
+        bail!("{reason}: shorten the value, or raise kvd's --max-request-bytes");
+    }
+    Ok(result.map(drop)?)
 }
 
 fn check_lengths(Pair { key, value, .. }: &Pair) -> Result<()> {
