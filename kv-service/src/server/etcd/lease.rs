@@ -102,8 +102,10 @@ pub(crate) async fn keep_alive(
                 Renewed::Done { ttl_ms } => seconds(ttl_ms).max(MIN_LEASE_TTL_SECONDS),
                 // Report a TTL of 0, so that the client stops renewing only this lease. An error would end the stream,
                 // and its other leases could expire.
-                Renewed::Denied(AccessError::Denied) if has_renewed => 0,
-                Renewed::Denied(error) => return Err(api.refused(&Refusal::Access(error))),
+                Renewed::Denied(error) => match api.refused(&Refusal::Access(error)) {
+                    status if has_renewed && status == errors::access(AccessError::Denied) => 0,
+                    status => return Err(status),
+                },
                 Renewed::Unknown => 0,
             };
             responses.send(&LeaseKeepAliveResponse { header, id: lease.cast_signed(), ttl });
