@@ -103,14 +103,12 @@ pub(crate) async fn serve(
                 catch_up_for(Arc::clone(&stream.api), stream.sender.clone(), mem::take(&mut waiting));
             catching_up = Some(Box::pin(stream.api.service.workers().run(caught_up)));
         }
-        let has_room = waiting.len() + admission.waiting() < MAX_WATCH_REQUESTS_PER_BATCH;
         tokio::select! {
             biased;
             admitted = admission.next() => waiting.push(admitted),
-            next = requests.next::<WatchRequest>(), if !requests_ended && has_room => match next? {
-                Some((request, share)) => {
-                    waiting.extend(request.request_union.and_then(|request| admission.admit(request, share)));
-                }
+            next = requests.next::<WatchRequest>(), if !requests_ended && waiting.len() < MAX_WATCH_REQUESTS_PER_BATCH => match next? {
+                Some((WatchRequest { request_union: Some(request) }, share)) => waiting.extend(admission.admit(request, share)?),
+                Some(_empty) => {}
                 // After the last request, the watches continue until the client closes the stream.
                 None => requests_ended = true,
             },

@@ -9,7 +9,9 @@ use std::sync::Arc;
 
 use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
 
-use crate::limits::WATCH_COST_BYTES;
+use crate::limits::{MAX_WATCH_REQUESTS_PER_BATCH, WATCH_COST_BYTES};
+use crate::server::rpc::errors;
+use crate::server::rpc::status::Status;
 use crate::service::{Account, Share, Use};
 
 /// A request, with the memory that is reserved for it.
@@ -25,22 +27,24 @@ impl Admission {
         Self { memory, waiting: VecDeque::new() }
     }
 
-    pub(super) fn waiting(&self) -> usize {
-        self.waiting.len()
-    }
-
     /// Returns the request if it can be handled now. The memory of a new watch then lasts as long as the watch.
-    pub(super) fn admit(&mut self, request: RequestUnion, share: Share) -> Option<Reserved> {
+    ///
+    /// # Errors
+    /// Too many requests are waiting. Reading no further ones would hide the cancellations, so the client must retry.
+    pub(super) fn admit(&mut self, request: RequestUnion, share: Share) -> Result<Option<Reserved>, Status> {
         let admitted = match &request {
             RequestUnion::CreateRequest(_) if !self.waiting.is_empty() => None,
             RequestUnion::CancelRequest(cancel) if self.is_waiting(cancel.watch_id) => None,
             _ => self.reserve(&request),
         };
-        match admitted {
-            Some(memory) => return Some((request, memory)),
-            None => self.waiting.push_back((request, share)),
+        if let Some(memory) = admitted {
+            return Ok(Some((request, memory)));
         }
-        None
+        if self.waiting.len() >= MAX_WATCH_REQUESTS_PER_BATCH {
+            return Err(errors::busy());
+        }
+        self.waiting.push_back((request, share));
+        Ok(None)
     }
 
     /// Returns the oldest waiting request once it has its memory. Cancel-safe.
