@@ -19,6 +19,8 @@ struct Survey {
     committed: LogIndex,
     /// Whether each member that answered reports a working disk.
     has_working_disk: BTreeMap<NodeId, bool>,
+    /// Whether the cluster refuses writes for lack of space, which tells full disks from a brief hang.
+    lacks_space: bool,
 }
 
 impl Service {
@@ -61,22 +63,24 @@ impl Service {
     async fn stays_behind(&self) -> bool {
         let survey = self.survey().await;
         sleep(APPLY_CHECK_INTERVAL).await;
-        let majority_may_work =
-            self.quorum_agrees(|voter| survey.has_working_disk.get(&voter) != Some(&false));
+        let majority_is_full = survey.lacks_space
+            && !self.quorum_agrees(|voter| survey.has_working_disk.get(&voter) != Some(&false));
         let has_caught_up = self.has_leader()
             && survey.has_working_disk.len() > 1
             && survey.committed <= self.parts.node.applied_index();
-        majority_may_work && !has_caught_up
+        !majority_is_full && !has_caught_up
     }
 
     async fn survey(&self) -> Survey {
         let (local, others) = tokio::join!(self.status_message(), self.query_members());
-        let mut survey = Survey { committed: LogIndex::ZERO, has_working_disk: BTreeMap::new() };
+        let mut survey =
+            Survey { committed: LogIndex::ZERO, has_working_disk: BTreeMap::new(), lacks_space: false };
         for message in others.into_iter().chain(local) {
             let Some(id) = message.id() else { continue };
             let problems = &message.report.problems;
             let is_stuck = problems.iter().any(|problem| problem.code == ProblemKind::DiskStuck.code());
             survey.has_working_disk.insert(id, !is_stuck);
+            survey.lacks_space |= message.report.status.store.lacks_room;
             survey.committed = survey.committed.max(LogIndex(message.report.status.log.commit_index));
         }
         survey
