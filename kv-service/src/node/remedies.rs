@@ -81,7 +81,10 @@ impl RemedyTexts {
             let peer = shell_word(&node.peer_address);
             let client = shell_word(&node.client_address);
             let options = format!(" --peer {peer} --client {client} --id {}", node.node_id);
-            format!("add it again with kvctl member add {}", shell_operand(&node.name, &options))
+            format!(
+                "add it again through another member with kvctl member add {}",
+                shell_operand(&node.name, &options)
+            )
         },
         update_command: "kvctl member add",
         create_at_once: "start this node once with --create-at-once",
@@ -108,8 +111,8 @@ impl RemedyTexts {
              environment variables and an empty data directory",
         #[cfg(feature = "server")]
         add_again: |_| {
-            "run etcdctl member add, and start the node with the printed environment variables and an empty data \
-             directory"
+            "run etcdctl member add against another member, and start this node with the printed environment variables \
+             and an empty data directory"
                 .to_owned()
         },
         update_command: "etcdctl member update",

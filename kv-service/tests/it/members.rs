@@ -324,7 +324,7 @@ async fn a_removed_member_closes_its_port_again_after_a_restart() {
     let node = &mut cluster.nodes[removed];
     for starts in 1..=2 {
         let has_reported =
-            async || node.log().matches("add it again with kvctl member add").count() >= starts;
+            async || node.log().matches("another member with kvctl member add").count() >= starts;
         eventually("the report", async || has_reported().await.then_some(())).await;
         node.wait_for_closed_port().await;
         assert!(node.terminate().await.success());

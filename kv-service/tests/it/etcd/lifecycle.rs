@@ -203,9 +203,9 @@ async fn a_removed_member_closes_its_client_port_until_it_is_added_again() {
     assert_unavailable(watch.next().await, "not a member");
     node.wait_for_closed_port().await;
 
-    node.wait_for_log("add it again with kvctl ").await;
+    node.wait_for_log("another member with kvctl ").await;
     let log = node.log();
-    let (_, advice) = log.split_once("add it again with kvctl ").unwrap();
+    let (_, advice) = log.split_once("another member with kvctl ").unwrap();
     cluster.kvctl(&Vec::from_iter(advice.lines().next().unwrap().split(' '))).await.succeeds();
     eventually("the port", async || TcpStream::connect(&node.client).await.ok()).await;
     put(&Grpc::connect(&node.client).await, "key", "again").await;
