@@ -14,7 +14,6 @@ use crate::server::rpc::call::Call;
 use crate::server::rpc::framing::Encoding;
 pub(super) use crate::server::rpc::framing::is_probe;
 use crate::server::rpc::responses::{Outgoing, text};
-use crate::service::Lifecycle;
 use crate::store::AlarmKind;
 
 #[derive(Clone, Copy)]
@@ -56,9 +55,7 @@ impl Check {
                 require(is_intact, "alarm activated: CORRUPT")
             }
             Self::SerializableRead => {
-                if service.lifecycle() == Lifecycle::Joining {
-                    call.api.check_serving().map_err(|status| status.text)?;
-                }
+                call.api.check_serving().map_err(|status| status.text)?;
                 call.header().await.map(drop).map_err(|status| status.text.into())
             }
             Self::LinearizableRead => {
