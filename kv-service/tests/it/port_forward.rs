@@ -199,6 +199,8 @@ async fn a_password_stays_in_the_tunnel() {
     let root = users::enable_auth(&cluster).await.join(" ");
     let follower = (leader + 1) % 3;
     let outside: Vec<_> = addresses.iter().map(|address| TcpListener::bind(address).unwrap()).collect();
+    // A new node gets the flags of the first, and must not advertise its address.
+    cluster.nodes[0].flags.clear();
     let joining = cluster.add();
     cluster.nodes[joining].wait_for_status().await;
     let run = async |line: &str| run_via(&cluster, follower, &format!("--timeout 20s {root} {line}")).await;
