@@ -83,6 +83,10 @@ impl World {
         if self.active_faults.len() >= MAX_ACTIVE || self.active_faults.iter().any(conflicts) {
             return;
         }
+        // Only a node that has caught up refuses reads. Until then, it holds them.
+        if fault == Fault::BlockedElection && !self.nodes.iter().all(|node| node.has_caught_up()) {
+            return;
+        }
         let both_ways = |hosts| {
             nodes
                 .iter()

@@ -223,10 +223,17 @@ impl Node {
         logged.unwrap_or_default()
     }
 
+    fn service(&self) -> Option<Arc<Service>> {
+        self.process.as_ref()?.service.get()?.upgrade()
+    }
+
     /// Whether any request holds a permit or memory.
     pub(super) fn holds_resources(&self) -> bool {
-        let service = self.process.as_ref().and_then(|process| process.service.get()?.upgrade());
-        service.is_some_and(|service| service.holds_resources())
+        self.service().is_some_and(|service| service.holds_resources())
+    }
+
+    pub(super) fn has_caught_up(&self) -> bool {
+        self.service().is_some_and(|service| service.health().current().has_caught_up)
     }
 
     /// Starts a new process, killing the previous one if it is still running.

@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::access::{enable_auth, log_in, token};
 use super::gateway::fetch;
@@ -372,9 +372,12 @@ async fn a_lagging_member_accepts_a_fresh_token() {
         .await
         .unwrap();
     let go = go.with_header("token", token(&leader, "root", "new").await.unwrap());
-    let mut watch = open(&go).await;
+    let resume = async {
+        sleep(Duration::from_millis(100)).await;
+        lagging.signal(Signal::CONT);
+    };
+    let (mut watch, ()) = tokio::join!(open(&go), resume);
     send(&watch, RequestUnion::CreateRequest(create("key", "")));
-    lagging.signal(Signal::CONT);
     match watch.next().await {
         Ok(response) => assert!(!response.unwrap().canceled),
         // The catch-up took too long, and the client tries again.

@@ -190,14 +190,17 @@ async fn each_call_accepts_the_headers_of_old_clients_on_every_request() {
 
 #[tokio::test]
 async fn the_gateway_takes_metadata_from_prefixed_headers() {
-    let mut cluster = Cluster::plan(2, &[]);
-    cluster.nodes[0].start();
+    let mut cluster = Cluster::start(2);
+    cluster.settle().await;
+    assert_eq!(fetch(&cluster.nodes[0].client, "/v3/maintenance/status", Some(&json!({}))).await.0, 200);
+    cluster.nodes[1].kill();
     let call = request("POST", "/v3/maintenance/status", b"Grpc-Metadata-Hasleader: true\r\n", b"{}");
     let address = &cluster.nodes[0].client;
     let send = async || {
-        Some(exchange(&TcpConnector, address, &call, WAIT_TIMEOUT).await).filter(|text| !text.is_empty())
+        Some(exchange(&TcpConnector, address, &call, WAIT_TIMEOUT).await)
+            .filter(|text| !text.starts_with("HTTP/1.1 200"))
     };
-    let response = eventually("the node answers", send).await;
+    let response = eventually("the loss of the leader", send).await;
     assert!(response.starts_with("HTTP/1.1 503") && response.contains("no leader"), "{response}");
     assert_eq!(fetch(address, "/v3/maintenance/status", Some(&json!({}))).await.0, 200);
     assert_eq!(fetch(address, "/livez", None).await.0, 200);

@@ -1,5 +1,7 @@
 //! Tests watches of etcd clients.
 
+use std::time::Duration;
+
 use futures_util::future::join_all;
 use kv_client::etcd::etcdserverpb::request_op::Request;
 use kv_client::etcd::etcdserverpb::watch_create_request::FilterType;
@@ -11,6 +13,7 @@ use kv_client::etcd::etcdserverpb::{
 };
 use kv_client::etcd::mvccpb::event::EventType;
 use rustix::process::Signal;
+use tokio::time::timeout;
 
 use super::client::Stream;
 use super::store::{delete, put, put_request};
@@ -283,17 +286,17 @@ async fn a_large_deletion_cancels_no_watch_even_if_the_memory_for_watches_is_in_
     // Watches with a long key quickly exhaust the memory budget for watches.
     let idle =
         WatchRequest { request_union: Some(RequestUnion::CreateRequest(create(&"i".repeat(4000), ""))) };
-    let (mut filler, mut is_full) = (open(&grpc).await, false);
-    for _ in 0..40 {
-        filler.send_all(vec![idle.clone(); BATCH]);
-        for _ in 0..BATCH {
-            is_full |= filler.expect().await.canceled;
+    let mut filler = open(&grpc).await;
+    let mut created = 0;
+    loop {
+        assert!(created < 40 * BATCH, "the node limits the memory for watches");
+        if created % BATCH == 0 {
+            filler.send_all(vec![idle.clone(); BATCH]);
         }
-        if is_full {
-            break;
-        }
+        let Ok(response) = timeout(Duration::from_secs(2), filler.expect()).await else { break };
+        assert!(!response.canceled, "{}", response.cancel_reason);
+        created += 1;
     }
-    assert!(is_full, "the node limits the memory for watches");
     delete(&grpc, "key", "\0").await;
     let mut counts = [0; WATCHES];
     for _ in 0..WATCHES {
