@@ -99,16 +99,10 @@ impl Production {
         run(self.admin_command(endpoints).args(["auth", "enable"]))
     }
 
-    /// Gives [`User::App`] access to a prefix. `rights` is `read`, `write` or `read-write`.
+    /// Gives [`User::App`] access to a prefix, or to all keys if it is empty. `rights` is `read`, `write` or `read-write`.
     pub(crate) fn allow(&self, endpoints: &[String], rights: &str, prefix: &str) -> Result<()> {
-        run(self.admin_command(endpoints).args([
-            "role",
-            "allow",
-            User::App.name(),
-            rights,
-            prefix,
-            "--prefix",
-        ]))
+        let keys: &[&str] = if prefix.is_empty() { &["--all"] } else { &[prefix, "--prefix"] };
+        run(self.admin_command(endpoints).args(["role", "allow", User::App.name(), rights]).args(keys))
     }
 
     /// Returns a `kvctl` command that presents the user's certificate.
