@@ -14,7 +14,7 @@ jobs:
     timeout-minutes: 360
     # ci.yml has the reasons for this container. The nested Docker daemon needs a volume, and /mnt has the most space.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init --privileged --volume /dev:/dev --volume /mnt/docker:/var/lib/docker
     env:
       DOCKER_HOST: unix:///run/nested-docker.sock

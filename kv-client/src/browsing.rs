@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 pub const LEVEL_PATH: &str = "/ui/keys/level";
 /// Takes `key` or `prefix`, the revisions `after` and `before`, and `limit`, and returns [`Changes`].
 ///
-/// With `only_deletes=true`, returns only revisions that delete a requested key. kvd 0.1.5 ignores that parameter.
+/// With `only_deletes=true`, returns only revisions that delete a requested key.
 pub const CHANGES_PATH: &str = "/ui/keys/changes";
 /// Takes `key` and the `revision` at which it was written, and returns a [`Version`].
 pub const VALUE_PATH: &str = "/ui/keys/value";

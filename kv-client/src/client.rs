@@ -2,7 +2,6 @@
 
 mod access;
 mod decode;
-mod forward;
 pub(crate) mod lease;
 mod leases;
 pub(crate) mod lock;
@@ -28,7 +27,7 @@ use self::watch::poll::ConnectionPools;
 use crate::connection::deadline::Deadline;
 use crate::error::{Error, NoEndpoints, NodeError};
 use crate::options::Options;
-use crate::protocol::{Body, Member, NodeReport, NodeStatus};
+use crate::protocol::{Body, Member, NodeStatus, Welcome};
 use crate::response::ReadOptions;
 use crate::routing::attempts::Attempts;
 use crate::routing::cluster::Cluster;
@@ -111,7 +110,6 @@ impl Client {
 
     /// Returns this client with a deadline that does not interrupt a transfer in progress. The deadline still
     /// bounds the leader search and the retries. Other clones are not affected.
-    #[doc(hidden)]
     #[must_use]
     pub const fn for_bulk_transfer(mut self) -> Self {
         self.is_bulk = true;
@@ -131,14 +129,6 @@ impl Client {
     /// # Errors
     /// The reason why the node did not respond.
     pub async fn status(&self, address: &str) -> Result<NodeStatus, NodeError> {
-        self.report(address).await.map(|report| report.status)
-    }
-
-    /// Like [`status`](Self::status), but also returns the node's problems in structured form.
-    ///
-    /// # Errors
-    /// The reason why the node did not respond.
-    pub async fn report(&self, address: &str) -> Result<NodeReport, NodeError> {
         if self.withholds_password_from(address) {
             // The member list may lift the restriction. If it does not, the connection attempt below says so.
             drop(self.members().await);
@@ -150,6 +140,19 @@ impl Client {
             decode::status(answer, tail)
         });
         status.map_err(|problem| node.failure(problem))
+    }
+
+    /// Connects to the node with this client address, and returns its name and ids. A client without credentials gets
+    /// them even if the cluster requires a login.
+    ///
+    /// # Errors
+    /// The reason why the node did not respond.
+    pub async fn identify(&self, address: &str) -> Result<Welcome, NodeError> {
+        let node = self.cluster.node_at(address);
+        match self.connect(&node, Deadline::after(self.deadline)).await {
+            Ok(connection) => Ok(connection.welcome().clone()),
+            Err(failed) => Err(node.failure(failed.problem)),
+        }
     }
 
     /// Returns the member list of the first node to respond. The list may be stale.
@@ -164,7 +167,6 @@ impl Client {
 
     /// Whether the client keeps its password from this address, as [`Options::credentials`] describes. Only a
     /// [member list](Self::members) can lift the restriction.
-    #[doc(hidden)]
     #[must_use]
     pub fn withholds_password_from(&self, address: &str) -> bool {
         self.cluster.withholds_password_from(address)

@@ -23,7 +23,7 @@
 //!  13 wide transaction  transaction (cluster version 3)
 //!  14, 15           alarms, which only the server encodes (cluster version 3)
 //! transaction    comparisons | then: operations | else: operations, each list prefixed by a u16 count
-//! comparison     keys | relation u8 | target u8 | number u64 or value
+//! comparison     keys | relation u8 | target u8 | number u64 or value (target 5 needs cluster version 7)
 //! operation      kind u8 | body
 //!   1 put            flags u8 | [lease u64] | key | [value]
 //!   2 delete         flags u8 | keys
@@ -66,7 +66,7 @@ use std::ops::RangeInclusive;
 
 pub use access::{
     AccessChange, AccessError, AccessList, MAX_NAME_BYTES, MAX_PASSWORD_BYTES, PasswordHash, Permission,
-    ROOT, Secret, UserId,
+    ROOT, RoleLimits, RoleUsage, Secret, UserId,
 };
 pub use change::{ChangeRecord, ChangeRecords};
 pub use envelope::{ENVELOPE_BYTES, Envelope, SessionTag};
@@ -74,18 +74,10 @@ pub use error::{CommandError, Field};
 pub use key_value::{KeyMeta, KeyValue, KeyValues, PageError};
 pub use limits::Limits;
 pub use outcome::Outcome;
+pub use properties::Properties;
 pub use query::{MAX_PAGE_BYTES, MAX_PAGE_KEYS, Order, Query, RangeQuery, RevisionBounds, SortBy};
 pub use results::{OperationResult, ResultWriter, ResultsError, TransactionResult};
 pub use transaction::{Comparison, Delete, Operation, Put, Relation, Target, Transaction};
-
-#[doc(hidden)]
-pub use expect::Expect;
-#[doc(hidden)]
-pub use properties::Properties;
-
-#[doc(hidden)]
-#[deprecated(note = "`Client::delete_range` has no such limit")]
-pub const MAX_DELETE_RANGE: u32 = 4096;
 
 /// The maximum length of a key in bytes. The minimum is 1.
 pub const MAX_KEY_BYTES: usize = 4096;

@@ -29,11 +29,10 @@ use tokio::time::{Instant, timeout_at};
 
 use self::leader_check::{LeaderCheck, StartLeaderQuery};
 use self::timeouts::Timeouts;
-use crate::command::{MAX_COMMAND_BYTES, UserId};
+use crate::command::MAX_COMMAND_BYTES;
 use crate::error::Problem;
 use crate::protocol::{Answer, Body, ClientHello, Reply, Welcome};
 use crate::response::Response;
-pub(crate) use handshake::probe_old_node;
 use raft_net::connector::BoxStream;
 
 /// Frame size limits for both directions. The head (the encoded message) must be able to hold the member list, or a
@@ -79,8 +78,6 @@ struct LinkStats {
 /// A request that was passed to the driver.
 #[derive(Debug)]
 struct Call {
-    /// The user on whose behalf a node forwards the request. `None` for the client's own requests.
-    user: Option<UserId>,
     body: Body,
     tail: Bytes,
     caller: Caller,
@@ -179,12 +176,10 @@ impl Connection {
         }
     }
 
-    /// Sends a request and waits for the reply. `user` is set only when a node
-    /// forwards a request on behalf of that user. A refusal is returned as an error, which the caller can
+    /// Sends a request and waits for the reply. A refusal is returned as an error, which the caller can
     /// pass to [`check_login`](Self::check_login).
     pub(crate) async fn call(
         &self,
-        user: Option<UserId>,
         body: &Body,
         tail: &Bytes,
         timeouts: &Timeouts,
@@ -197,7 +192,7 @@ impl Connection {
             let (result_tx, result_rx) = oneshot::channel();
             let caller = Caller { timeouts: *timeouts, payload_bytes: tail.len(), result_tx, _slot: slot };
             self.calls
-                .send(Call { user, body: body.clone(), tail: tail.clone(), caller })
+                .send(Call { body: body.clone(), tail: tail.clone(), caller })
                 .map_err(|_driver_gone| RequestError::not_sent(Problem::Closed))?;
             result_rx
         };
@@ -213,13 +208,13 @@ impl Connection {
         Ok(Response { value: (answer, tail), revision, term, index })
     }
 
-    /// Sends a request with no payload as the client's own user, and calls `check_login` on failure.
+    /// Sends a request with no payload, and calls `check_login` on failure.
     pub(crate) async fn query(
         &self,
         body: &Body,
         timeouts: Timeouts,
     ) -> Result<Response<(Answer, Bytes)>, RequestError> {
-        self.call(None, body, &Bytes::new(), &timeouts).await.inspect_err(|failed| self.check_login(failed))
+        self.call(body, &Bytes::new(), &timeouts).await.inspect_err(|failed| self.check_login(failed))
     }
 
     /// Waits for a free request slot. No attempt timeout is needed: if the connection stalls, the in-flight requests time

@@ -48,7 +48,15 @@ impl Error {
         match self {
             Self::NotApplied(Cause::DeadlinePassed { .. }) => true,
             Self::NotApplied(Cause::Refused(refused)) => {
-                matches!(refused.problem, Problem::Refused(Refusal::NoRoom | Refusal::NotSupportedYet { .. }))
+                matches!(
+                    refused.problem,
+                    Problem::Refused(
+                        Refusal::NoRoom
+                            | Refusal::RoleFull { .. }
+                            | Refusal::RoleTooFast { .. }
+                            | Refusal::NotSupportedYet { .. }
+                    )
+                )
             }
             _ => false,
         }

@@ -1,6 +1,5 @@
 //! A small gRPC client, for servers of the etcd API.
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
 use std::marker::PhantomData;
@@ -13,6 +12,7 @@ use hyper::body::{Body, Frame, Incoming};
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper::{HeaderMap, Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use percent_encoding::percent_decode_str;
 use prost::Message;
 use raft_net::connector::Connector;
 use tokio::sync::mpsc;
@@ -213,46 +213,23 @@ impl<Q: Message, A: Message + Default> Call<Q, A> {
         let text = |name| self.trailers.get(name).and_then(|value| value.to_str().ok()).unwrap_or("");
         match text("grpc-status").parse() {
             Ok(0) => Ok(()),
-            Ok(code) => Err(GrpcError::Status { code, text: percent_decode(text("grpc-message")) }),
+            Ok(code) => Err(GrpcError::Status {
+                code,
+                text: percent_decode_str(text("grpc-message")).decode_utf8_lossy().into_owned(),
+            }),
             Err(_) => Err(connection_error(io::Error::from(io::ErrorKind::UnexpectedEof))),
         }
     }
 }
 
-fn percent_decode(text: &str) -> String {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let [first, following @ ..] = rest {
-        let code = || {
-            let digits = following.get(..2).filter(|_| *first == b'%')?;
-            u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()
-        };
-        (rest, _) = match code() {
-            Some(code) => (&following[2..], bytes.push(code)),
-            None => (following, bytes.push(*first)),
-        };
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
-}
-
 impl Body for Outgoing {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = !;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, !>>> {
         self.0.poll_recv(context).map(|data| data.map(|data| Ok(Frame::data(data))))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::percent_decode;
-
-    #[test]
-    fn percent_escapes_are_decoded() {
-        assert_eq!(percent_decode("a%20b%25 %zz%4"), "a b% %zz%4");
     }
 }

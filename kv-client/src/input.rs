@@ -2,5 +2,6 @@
 
 pub mod arguments;
 pub mod password;
+pub mod size;
 pub mod text;
 pub mod units;

@@ -106,12 +106,14 @@ struct Line {
 }
 
 /// A parsed key-value pair, with what an import needs of its metadata.
-#[doc(hidden)]
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Entry {
+    /// The decoded key.
     pub key: Vec<u8>,
+    /// The decoded value.
     pub value: Vec<u8>,
+    /// Whether the key was attached to a lease.
     pub is_leased: bool,
     /// Whether the key and the value were given as text, and both are valid base64.
     pub may_be_base64: bool,
@@ -119,8 +121,6 @@ pub struct Entry {
     /// of 0.
     pub has_etcdctl_fields: bool,
 }
-
-type KeyAndValue = (Vec<u8>, Vec<u8>);
 
 /// Parses a line. Returns the key and the value, and ignores the metadata of the key.
 ///
@@ -131,15 +131,8 @@ pub fn parse(line: &[u8]) -> Result<(Vec<u8>, Vec<u8>), LineError> {
     Ok((entry.key, entry.value))
 }
 
-/// Like [`next_entry`], but returns only the key and the value.
-#[doc(hidden)]
-pub fn parse_next(line: &mut &[u8]) -> Option<Result<KeyAndValue, LineError>> {
-    Some(next_entry(line)?.map(|entry| (entry.key, entry.value)))
-}
-
 /// Consumes the next key-value pair in `line`, and any trailing comma. Returns `None` if the rest is blank. A line can
 /// hold several pairs if files without a final newline were concatenated.
-#[doc(hidden)]
 pub fn next_entry(line: &mut &[u8]) -> Option<Result<Entry, LineError>> {
     *line = without_mark(line.trim_ascii_start());
     let mut pairs = serde_json::Deserializer::from_slice(line).into_iter();

@@ -18,17 +18,18 @@
 // Rustdoc uses the first definition of a link, so the links above replace those of README.md.
 #![doc = include_str!("../README.md")]
 
+#[cfg(feature = "authority")]
+mod authority;
 #[cfg(feature = "format")]
-#[doc(hidden)]
-pub mod browsing;
+mod browsing;
 mod client;
 pub mod command;
-mod compat;
 mod connection;
+#[cfg(feature = "tls")]
+mod context;
 mod error;
 #[cfg(feature = "format")]
-#[doc(hidden)]
-pub mod escape;
+mod escape;
 #[cfg(feature = "etcd")]
 pub mod etcd;
 #[cfg(feature = "format")]
@@ -36,8 +37,7 @@ pub mod format;
 #[cfg(feature = "grpc")]
 pub mod grpc;
 #[cfg(feature = "format")]
-#[doc(hidden)]
-pub mod input;
+mod input;
 mod jitter;
 #[cfg(feature = "format")]
 pub mod jsonl;
@@ -50,14 +50,11 @@ mod options;
 pub mod protocol;
 mod response;
 mod routing;
-#[doc(hidden)]
-pub mod stall;
+mod stall;
 #[cfg(feature = "format")]
-#[doc(hidden)]
-pub mod system_memory;
+mod system_memory;
 #[cfg(feature = "format")]
-#[doc(hidden)]
-pub mod undo;
+mod undo;
 
 pub use client::Client;
 pub use client::lease::Lease;
@@ -67,8 +64,8 @@ pub use client::watch::{Change, Update, Watch};
 pub use command::expect::Expect;
 pub use command::records::{Page, Record};
 pub use connection::FRAME_LIMITS;
-#[doc(hidden)]
-pub use connection::{LONG_REPLY_LIMITS, frame_limits};
+#[cfg(feature = "tls")]
+pub use context::{Context, ContextError};
 pub use error::{Cause, Error, NoEndpoints, NodeError, Problem, Rejection};
 #[cfg(feature = "testing")]
 pub use jitter::disable_jitter;
@@ -78,6 +75,42 @@ pub use raft_net::connector::{BoxStream, ByteStream, Connector, TcpConnector};
 pub use raft_net::tls;
 pub use response::{ReadOptions, Response, Versioned};
 
+/// What `kvd` and `kvctl` share. It may change in any release.
 #[doc(hidden)]
-#[expect(deprecated, reason = "old programs import the trait from here")]
-pub use compat::KvStore;
+pub mod internal {
+    pub use crate::connection::{LONG_REPLY_LIMITS, frame_limits};
+
+    #[cfg(feature = "authority")]
+    pub mod authority {
+        pub use crate::authority::*;
+    }
+
+    #[cfg(feature = "format")]
+    pub mod browsing {
+        pub use crate::browsing::*;
+    }
+
+    #[cfg(feature = "format")]
+    pub mod escape {
+        pub use crate::escape::*;
+    }
+
+    #[cfg(feature = "format")]
+    pub mod input {
+        pub use crate::input::*;
+    }
+
+    pub mod stall {
+        pub use crate::stall::*;
+    }
+
+    #[cfg(feature = "format")]
+    pub mod system_memory {
+        pub use crate::system_memory::*;
+    }
+
+    #[cfg(feature = "format")]
+    pub mod undo {
+        pub use crate::undo::*;
+    }
+}

@@ -5,8 +5,8 @@ mod durations;
 mod hello;
 mod lease;
 mod membership;
+mod problem;
 mod reply;
-mod report;
 mod request;
 mod status;
 #[cfg(test)]
@@ -20,23 +20,16 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use durations::Durations;
-pub(crate) use hello::FORMAT_0_HELLO;
 pub use hello::{ClientHello, Credentials, HelloRefusal, ProtocolRange, ServerHello, Welcome};
 pub use lease::LeaseStatus;
 pub use membership::{ChangeRefusal, MemberChange, MoveRefusal, WishedMember, WishedRole};
+pub use problem::{NodeProblem, Severity};
 pub use reply::{Answer, BadRequest, Leader, Member, Reason, Refusal, Reply};
-pub use report::{NodeProblem, NodeReport, Severity};
 pub use request::{Body, Consistency, Request};
 pub use status::{
-    BACKUP_NOTE, DiskStatus, LogStatus, MemberRole, MemberStatus, NodeStatus, Role, StateHash, StoreStatus,
-    WARNING_NOTE, times,
+    DiskStatus, LogStatus, MemberRole, MemberStatus, NodeStatus, Role, StateHash, StoreStatus, times,
 };
 pub use watch::WatchQuery;
-
-#[doc(hidden)]
-pub use crate::command::{
-    KeyMeta, KeyValue, KeyValues, MAX_PAGE_BYTES, MAX_PAGE_KEYS, PageError, Query, RangeQuery,
-};
 
 /// The magic bytes that each side sends first on a connection. They let a node tell this protocol
 /// from the others on the same port. They also let a client check that it has reached a node.

@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 use crate::command::KeyMeta;
 use crate::escape::shell_bytes;
 #[cfg(feature = "etcd")]
-#[doc(hidden)]
 pub use later_writes::LaterWrites;
 
 /// Returns the dry-run command for undoing one revision, or `None` if the key contains a NUL byte, which cannot be passed
@@ -23,7 +22,6 @@ pub fn command(key: &[u8], is_prefix: bool, revision: u64) -> Option<String> {
 }
 
 /// Like [`command`], but undoes all changes from the revision after `last_good` through `as_of`.
-#[doc(hidden)]
 #[must_use]
 pub fn command_between(key: &[u8], is_prefix: bool, last_good: u64, as_of: &str) -> Option<String> {
     if key.contains(&0) {
@@ -51,6 +49,34 @@ pub fn is_lock(key: &[u8], lease: u64) -> bool {
     lease != 0 && [16, 10].into_iter().any(|radix| i128::from_str_radix(id, radix).is_ok_and(is_lease))
 }
 
+/// Who changed some keys, and when. `kvctl history --since` receives it from `kvd` as one line of JSON.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Audit {
+    /// Newest first.
+    pub revisions: Vec<AuditedRevision>,
+    /// Whether the limit has cut off earlier revisions.
+    pub has_more: bool,
+    /// The periods that the backup does not cover.
+    pub warnings: Vec<String>,
+}
+
+/// One revision's changes to the requested keys.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct AuditedRevision {
+    /// The revision.
+    pub revision: u64,
+    /// `None` if the backup has no reliable time for it.
+    pub time: Option<String>,
+    /// `None` for an expiry, and for a client that had not logged in.
+    pub user: Option<String>,
+    /// `put`, `delete`, `mixed`, or for the end of a lease `expire` or `revoke`.
+    pub event: String,
+    /// The key, or the common prefix of several.
+    pub key: Vec<u8>,
+    /// The number of changed keys.
+    pub count: u64,
+}
+
 /// The header of an undo plan, which specifies the revisions involved.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -76,7 +102,6 @@ pub struct Plan {
     pub lifetimes: Vec<Lifetime>,
     /// Whether it is known that no selected key exists at `revision` or at `as_of`. Such a plan has no steps, so it is
     /// never saved, and this field is not part of the plan file's format.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub selects_nothing: bool,
 }

@@ -6,7 +6,7 @@
 # In an unpacked release archive, use -f deploy/Dockerfile to package the prebuilt binaries. A stage also
 # reuses any binaries that its base image already has. In both cases, the binaries must match the base image's
 # C library.
-ARG BUILD_IMAGE=rust:1.95-slim-trixie
+ARG BUILD_IMAGE=rust:1.100-slim-trixie
 ARG TOOLS_IMAGE=debian:trixie-slim
 
 FROM ${BUILD_IMAGE} AS build

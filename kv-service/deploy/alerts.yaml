@@ -242,11 +242,13 @@ groups:
             Restart the node with the same backup-to setting as the other nodes.
 
       - alert: KvdCertificateExpires
-        expr: kv_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+        expr: >-
+          kv_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+          or kv_client_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels:
           severity: warning
         annotations:
-          summary: A node or CA certificate on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
+          summary: A certificate in use on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
           runbook: troubleshooting.md#a-certificate-or-an-authority-has-expired
           remedy: >-
             Run kvctl doctor to find the file, and replace it with a renewed certificate. No restart is needed.

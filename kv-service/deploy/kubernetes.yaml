@@ -4,7 +4,7 @@
 #   kubectl apply -f kubernetes.yaml
 #   kubectl exec kvd-0 -- kvctl status
 #
-# kustomization.yaml adds TLS.
+# kustomization.yaml adds TLS and authentication.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,4 +1,4 @@
-# Adds TLS to kubernetes.yaml. docs/kubernetes.md shows how to create the certificates.
+# Adds TLS and authentication to kubernetes.yaml. docs/kubernetes.md shows how to create the Secret.
 #
 #   kubectl apply -k kv-service/deploy
 #
@@ -15,15 +15,14 @@ patches:
           spec:
             containers:
               - name: kvd
-                # kvctl in the same container uses these variables, too.
+                # The variables of kubernetes.yaml take precedence over the file.
                 env:
-                  - name: KV_TLS_CA
-                    value: /etc/kvd/ca.pem
-                  - name: KV_TLS_CERT
-                    value: /etc/kvd/kvd.pem
-                  - name: KV_TLS_KEY
-                    value: /etc/kvd/kvd-key.pem
-                # The kubelet has no client certificate, and /livez and /readyz do not require one.
+                  - name: KV_CONFIG
+                    value: /etc/kvd/kvd.toml
+                  # For kvctl in the same container.
+                  - name: KV_CONTEXT
+                    value: /etc/kvd/root.context
+                # /livez and /readyz need no login.
                 startupProbe:
                   httpGet:
                     scheme: HTTPS
@@ -34,10 +33,10 @@ patches:
                   httpGet:
                     scheme: HTTPS
                 volumeMounts:
-                  - name: certificates
+                  - name: config
                     mountPath: /etc/kvd
                     readOnly: true
             volumes:
-              - name: certificates
+              - name: config
                 secret:
-                  secretName: kvd-certificates
+                  secretName: kvd

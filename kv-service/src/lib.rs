@@ -57,11 +57,6 @@ mod tasks;
 mod tools;
 
 #[cfg(feature = "server")]
-#[doc(hidden)]
-pub use cli::kvd_main;
-#[cfg(feature = "server")]
-pub use tasks::{clock, retention};
-#[cfg(feature = "server")]
 pub use tools::{inspect, recover};
 
 #[cfg(feature = "server")]
@@ -72,12 +67,13 @@ pub mod embedded {
 }
 
 #[cfg(feature = "server")]
-pub mod logging {
-    //! Writes the log messages of `kvd` to standard error, one line for each event.
+#[doc(hidden)]
+pub mod internal {
+    //! What the `kvd` binary and this repository's tests need. It may change in any release.
 
-    #[doc(hidden)]
-    pub use crate::config::logging::{FATAL, write_line, write_to};
-    pub use crate::config::logging::{start, start_as_etcd};
+    pub use crate::backup::continuous::{ContinuousBackup, Findings, Listing};
+    pub use crate::cli::{command_line, effective_config, kvd_main};
+    pub use crate::config::restore_point::RestorePointArgs;
 }
 
 /// The newest cluster version that this release supports. The cluster version determines which commands the log may
@@ -87,10 +83,11 @@ pub mod logging {
 /// or has no effect. Version 3 adds transactions with higher size limits, ordering of changes within a revision, alarms,
 /// and etcd password hashes. In version 4, `kvd etcd` saves snapshots in etcd's format. In version 5, continuous backup
 /// uses format 2 and adds timestamps to log entries, and authentication works even if `root` has no password. In
-/// version 6, the entries of etcd clients carry a tag, so that their writes survive a leader change.
+/// version 6, etcd clients' entries carry a tag, so that their writes survive a leader change. Version 7 adds limits
+/// for roles, the granter of a lease, changing one's own password, and signed comparisons of lease ids.
 ///
 /// A cluster of [`replica`]s stays at cluster version 3 as long as its application's own version is 1.
-pub const CLUSTER_VERSION: u32 = 6;
+pub const CLUSTER_VERSION: u32 = 7;
 
 /// The cluster version of a restored cluster, and of a new cluster started with `--upgrade-trial`. Every release that
 /// has that flag can run this version, so rollback stays possible. The version rises once the members report that they

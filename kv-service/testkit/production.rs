@@ -1,7 +1,7 @@
 //! The configuration that the production checklist in docs/concepts.md asks for: mutual TLS on both ports,
 //! authentication with a restricted user, continuous backup and a memory limit.
 //!
-//! It is set up with the commands of docs/production.md. Each user has both a password and a client certificate, and a
+//! It uses its own CA, as in docs/security-reference.md. Each user has both a password and a client certificate, and a
 //! client that sends no password is authenticated by its certificate.
 
 use std::fs::{self, File};

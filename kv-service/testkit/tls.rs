@@ -35,7 +35,7 @@ impl Connectors {
         options.authority = Some(files.ca.clone());
         options.identity = Some(Identity::from_files(files.certificate.clone(), files.key.clone()));
         options.servers = Servers::Host;
-        let tls = Arc::new(Tls::load_with(options)?);
+        let tls = Arc::new(Tls::load(options)?);
         Ok(Self {
             native: Arc::new(TlsConnector::new(TcpConnector, Arc::clone(&tls))),
             grpc: Arc::new(TlsConnector::for_http2(TcpConnector, tls)),

@@ -23,6 +23,8 @@ const SLOW = { sync: 20, delay: 20, stage: 20 };
 const BEHIND = 2;
 /** A disk is almost full if more than this fraction of it is in use. */
 const FULL = 0.95;
+/** The most free space that a small store needs, in bytes, however large the disk is. As for `kvctl doctor`. */
+const MAX_HEADROOM = 2 ** 30;
 
 // ---------------------------------------------------------------------------------- Durations
 
@@ -138,7 +140,7 @@ function stateOf(node, cluster) {
     return state('bad', 'Lost data', `${name} has lost entries that it had acknowledged.`, action);
   }
   const { free_bytes: free, size_bytes: size } = status.disk;
-  if (size && 1 - free / size > FULL) {
+  if (size && free < Math.max(2 * status.store.bytes, Math.min((1 - FULL) * size, MAX_HEADROOM))) {
     return state('warn', 'Disk almost full', `The disk on ${name} is almost full.`, 'Add disk space.');
   }
   if (status.problems.length) {

@@ -40,6 +40,19 @@ const TABLES = [
   },
   { title: 'Clients', rows: (report) => report.clients, columns: SOURCES, isWide: true },
   { title: 'Connections', rows: (report) => report.connections, columns: SOURCES, isWide: true },
+  {
+    title: 'Roles',
+    rows: (report) => report.roles ?? [],
+    isOptional: true,
+    columns: [
+      text('Role', (row) => row.role),
+      measure('Bytes', (row) => row.bytes, bytes),
+      text('Limit', (row) => (row.limits.bytes ? bytes(row.limits.bytes) : 'none')),
+      text('Write rate limit', (row) => (row.limits.write_rate ? `${bytes(row.limits.write_rate)}/s` : 'none')),
+      measure('Leases', (row) => row.leases, number),
+    ],
+    isWide: true,
+  },
 ];
 
 const tables = document.querySelector('#top-tables');
@@ -70,6 +83,12 @@ function create(table) {
     });
   }
   table.headers = [...head.children];
+}
+
+/** Creates an optional table when it first has a row. */
+function exists(table) {
+  if (!table.body && table.rows(latest).length) create(table);
+  return Boolean(table.body);
 }
 
 function show(table) {
@@ -117,11 +136,11 @@ async function poll() {
     });
     tables.hidden = Boolean(problem);
     note.textContent = problem ?? describe(latest);
-    if (!problem) TABLES.forEach(show);
+    if (!problem) TABLES.filter(exists).forEach(show);
   }
   setTimeout(poll, POLL_PAUSE);
 }
 
 tables.hidden = true;
-TABLES.forEach(create);
+TABLES.filter((table) => !table.isOptional).forEach(create);
 poll();

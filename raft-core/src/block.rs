@@ -76,10 +76,10 @@ pub struct TermRun {
 }
 
 /// The term runs of a block. Nearly every block has only one run.
-pub type TermRuns = SmallVec<[TermRun; 1]>;
+pub type TermRuns = SmallVec<TermRun, 1>;
 
 /// A list of contiguous blocks, nearly always of length 1.
-pub type Blocks = SmallVec<[Block; 2]>;
+pub type Blocks = SmallVec<Block, 2>;
 
 /// A contiguous range of log entries. The module documentation describes the layout and the invariant. Clones
 /// are cheap, because they share the data.
@@ -203,7 +203,7 @@ impl Block {
         check_length("table", table.len(), header.table_bytes())?;
         check_length("payload", payload.len(), header.payload_bytes as usize)?;
         let mut sum = 0u64;
-        for (row, index) in table.chunks_exact(ROW_BYTES).zip(first.0..) {
+        for (row, index) in table.as_chunks().0.iter().zip(first.0..) {
             let row = Row::read(row);
             if EntryKind::from_byte(row.kind).is_none() || row.padding != [0; 3] {
                 return Err(BlockError::Row { index: LogIndex(index), kind: row.kind });
@@ -285,12 +285,12 @@ impl Block {
 
     pub(crate) fn holds_configuration(&self) -> bool {
         let configuration = EntryKind::Configuration as u8;
-        self.0.table.chunks_exact(ROW_BYTES).any(|row| Row::read(row).kind == configuration)
+        self.0.table.as_chunks().0.iter().any(|row| Row::read(row).kind == configuration)
     }
 
     /// Whether the last entry is a [`SnapshotRequest`](EntryKind::SnapshotRequest).
     pub(crate) fn ends_with_snapshot_request(&self) -> bool {
-        let last = self.0.table.chunks_exact(ROW_BYTES).next_back();
+        let last = self.0.table.as_chunks().0.last();
         last.is_some_and(|row| Row::read(row).kind == EntryKind::SnapshotRequest as u8)
     }
 
@@ -311,9 +311,8 @@ impl Block {
             return self.clone();
         }
         let rows = (from.since(first) as usize)..(through.since(first) as usize + 1);
-        let bytes_of = |rows: &[u8]| {
-            rows.chunks_exact(ROW_BYTES).map(|row| Row::read(row).length as usize).sum::<usize>()
-        };
+        let bytes_of =
+            |rows: &[u8]| rows.as_chunks().0.iter().map(|row| Row::read(row).length as usize).sum::<usize>();
         let start = bytes_of(&self.0.table[..rows.start * ROW_BYTES]);
         let table = self.0.table.slice(rows.start * ROW_BYTES..rows.end * ROW_BYTES);
         let payload = self.0.payload.slice(start..start + bytes_of(&table));
@@ -360,7 +359,7 @@ impl<'a> Iterator for Entries<'a> {
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         let block = self.block;
-        let row = block.0.table.get(self.row * ROW_BYTES..(self.row + 1) * ROW_BYTES)?;
+        let row = block.0.table.as_chunks().0.get(self.row)?;
         let row = Row::read(row);
         let index = block.first_index().plus(self.row as u64);
         if block.0.runs.get(self.run + 1).is_some_and(|next| next.first == index) {
@@ -395,9 +394,8 @@ struct Row {
 }
 
 impl Row {
-    const fn read(bytes: &[u8]) -> Self {
-        let [l0, l1, l2, l3, c0, c1, c2, c3, kind, p0, p1, p2] =
-            *bytes.first_chunk().expect("rows are 12 bytes");
+    const fn read(bytes: &[u8; ROW_BYTES]) -> Self {
+        let [l0, l1, l2, l3, c0, c1, c2, c3, kind, p0, p1, p2] = *bytes;
         Self {
             length: u32::from_le_bytes([l0, l1, l2, l3]),
             crc: u32::from_le_bytes([c0, c1, c2, c3]),

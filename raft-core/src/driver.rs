@@ -24,7 +24,7 @@ pub use state_job::{Look, StateJob, StateJobDone};
 
 use crate::block::{Block, BlockBuilder, EntryKind};
 use crate::error::{Halt, ProposeError, ReadError, StartError, TransferError};
-use crate::membership::configuration::{Configuration, ExtraChange, MemberChange};
+use crate::membership::configuration::{Configuration, MembershipChange};
 use crate::options::Options;
 use crate::raft::Raft;
 use crate::raft::effect::Effect;
@@ -44,9 +44,6 @@ use schedule::Schedule;
 use snapshot_stagger::SnapshotStagger;
 use unreadable::ReadErrorFlag;
 
-#[doc(hidden)]
-pub use state_job::{StateJob as RestoreJob, StateJobDone as Restored};
-
 /// Determines when a node takes snapshots.
 ///
 /// A snapshot is due when the entries applied since the newest snapshot reach a size limit: `every_bytes` or the size of
@@ -57,7 +54,7 @@ pub use state_job::{StateJob as RestoreJob, StateJobDone as Restored};
 /// matters for small writes, because each one occupies a whole disk page.
 ///
 /// A failed snapshot is retried after 5 seconds, unless the disk is full or
-/// [low on space](Driver::set_low_on_room). The delay doubles with each failure, up to 320 seconds.
+/// [low on space](Driver::set_low_disk_space). The delay doubles with each failure, up to 320 seconds.
 ///
 /// A snapshot is *outdated* once the entries applied after it reach 1/16 of the limit. Rather than send an outdated
 /// snapshot, the leader normally asks all members to take a new one (see [`EntryKind::SnapshotRequest`]).
@@ -360,22 +357,16 @@ where
         self.track_proposals(outcome, [ticket]);
     }
 
-    /// Starts a membership change. The [`Outcome`] for `ticket` reports the first configuration entry that the change
-    /// appends. If that configuration is joint, the leader appends the final one automatically.
-    pub fn change_members(&mut self, now: Time, ticket: Ticket, changes: Vec<MemberChange>) {
-        self.change_members_with(now, ticket, &changes, &ExtraChange::default());
+    #[cfg(feature = "node")]
+    pub(crate) fn set_founding_term(&mut self, term: crate::types::Term) {
+        self.raft.set_founding_term(term);
     }
 
-    /// Like [`change_members`](Self::change_members), with the additional options in [`ExtraChange`].
-    pub fn change_members_with(
-        &mut self,
-        now: Time,
-        ticket: Ticket,
-        changes: &[MemberChange],
-        extra: &ExtraChange,
-    ) {
+    /// Starts a membership change. The [`Outcome`] for `ticket` reports the first configuration entry that the change
+    /// appends. If that configuration is joint, the leader appends the final one automatically.
+    pub fn change_members(&mut self, now: Time, ticket: Ticket, change: impl Into<MembershipChange>) {
         self.submit_batch(now);
-        let outcome = self.raft.change_members_with(now, changes, extra);
+        let outcome = self.raft.change_members(now, change);
         self.track_proposals(outcome, [ticket]);
     }
 
@@ -402,7 +393,7 @@ where
 
     /// Tells the driver whether the disk is low on free space, for example too low for the next snapshot. A
     /// leader that is low on space transfers leadership to a voter that is not.
-    pub fn set_low_on_room(&mut self, now: Time, is_low: bool) {
+    pub fn set_low_disk_space(&mut self, now: Time, is_low: bool) {
         self.is_low_on_space = is_low;
         self.report_disk_space(now);
     }

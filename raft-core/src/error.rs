@@ -190,6 +190,9 @@ pub enum ProposeError {
          earlier enum variant, and for members that use different types (see `Replica::problem`)"
     )]
     Misread,
+    /// The command was not proposed, because this replica knows that its state is wrong. Use another replica.
+    #[error("propose: this replica's state is wrong: use another replica, and see `Replica::problem`")]
+    Diverged,
 }
 
 fn cluster_text(cluster_id: Option<ClusterId>) -> String {
@@ -226,6 +229,9 @@ pub enum ReadError {
     /// This node is stopping. Retry on another node.
     #[error("read: the node is stopping")]
     Stopped,
+    /// This replica knows that its state is wrong. Use another replica.
+    #[error("read: this replica's state is wrong: use another replica, and see `Replica::problem`")]
+    Diverged,
 }
 
 /// Why a leadership transfer did not start. Nothing has changed.

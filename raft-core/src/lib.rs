@@ -45,7 +45,6 @@ mod marks;
 pub mod marks;
 
 pub mod block;
-mod compat;
 pub mod driver;
 pub mod error;
 #[cfg(feature = "testing")]
@@ -80,6 +79,3 @@ pub use raft::message::{self, Message, ReadProof};
 pub use raft::{AutomaticTransfer, PeerStatus, Raft, RoleName, Status, TransferCause};
 pub use time::Time;
 pub use types::{ClusterId, EntryId, HardState, LogIndex, NodeId, Term, WriteId};
-
-#[doc(hidden)]
-pub use compat::recovery;

@@ -34,7 +34,6 @@ pub struct Recovery {
 impl Recovery {
     /// Sets the survivor's [note](Configuration::note) (its application data) in the new configuration. By default,
     /// recovery drops the notes of all members.
-    #[doc(hidden)]
     pub fn keep_note(&mut self, cluster_version: u32, note: Vec<u8>) {
         let survivor = self.report.survivor.clone();
         let notes = [(survivor.id, note)].into();

@@ -151,12 +151,9 @@ use crate::error::{Halt, StartError};
 use crate::state_machine::StateMachine;
 use crate::storage::{LogEvent, LogStore, Sink, SnapshotEvent, SnapshotStore};
 use crate::transport::{Transport, TransportEvent};
-use crate::types::{EntryId, LogIndex};
+use crate::types::{EntryId, LogIndex, Term};
 use background_drop::BackgroundDrop;
 use event_loop::EventLoop;
-
-#[doc(hidden)]
-pub use handle::TransferLeadershipError as HandOverError;
 
 /// Capacity of the network event queue. The transport waits when it is full.
 const TRANSPORT_QUEUE: usize = 1024;
@@ -222,13 +219,13 @@ where
     S: SnapshotStore + Send + 'static,
     M: StateMachine,
 {
-    start_with(parts, ExtraParts::default(), events)
+    start_with_hooks(parts, Hooks::default(), events)
 }
 
 /// Optional components of a node. Unlike [`Parts`], this type may gain fields, so start from the default and set the
 /// fields you need.
 #[non_exhaustive]
-pub struct ExtraParts<M: StateMachine> {
+pub struct Hooks<M: StateMachine> {
     /// The clock of the node.
     pub clock: Clock,
     /// Callback for replies that no local caller is waiting for. It runs before [`NodeHandle::wait_applied`] returns for
@@ -243,15 +240,17 @@ pub struct ExtraParts<M: StateMachine> {
     /// tokio runtime, because dropping the store waits for them.
     pub drops_in_background: bool,
     /// A background read that is registered before the node applies any entry. See [`NodeHandle::read_in_background`].
-    #[doc(hidden)]
-    pub first_look: Option<InitialRead<M>>,
+    pub initial_read: Option<InitialRead<M>>,
+    /// If this node creates a cluster, its first election follows this term. A random term makes the cluster's entry ids
+    /// differ from those of other clusters, so that a node refuses their on-disk states.
+    pub founding_term: Term,
 }
 
-/// A log index, and the read to run once that index is applied. Without the `Sync` bound, [`ExtraParts`] would not be
+/// A log index, and the read to run once that index is applied. Without the `Sync` bound, [`Hooks`] would not be
 /// `Sync`.
 type InitialRead<M> = (LogIndex, Box<dyn FnOnce(&M, EntryId) + Send + Sync>);
 
-impl<M: StateMachine> Default for ExtraParts<M> {
+impl<M: StateMachine> Default for Hooks<M> {
     fn default() -> Self {
         Self {
             clock: Clock::new(),
@@ -259,21 +258,22 @@ impl<M: StateMachine> Default for ExtraParts<M> {
             applied: None,
             freezes_in_background: false,
             drops_in_background: false,
-            first_look: None,
+            initial_read: None,
+            founding_term: Term(1),
         }
     }
 }
 
-/// Like [`start`], with the optional components in [`ExtraParts`].
+/// Like [`start`], with the optional components in [`Hooks`].
 ///
 /// # Errors
 /// The errors of [`start`].
 ///
 /// # Panics
 /// Panics if the caller is not in a tokio runtime.
-pub fn start_with<L, T, S, M>(
+pub fn start_with_hooks<L, T, S, M>(
     parts: Parts<L, T, S, M>,
-    extra: ExtraParts<M>,
+    hooks: Hooks<M>,
     events: Events,
 ) -> Result<(NodeHandle<M>, NodeTask), StartError>
 where
@@ -282,9 +282,10 @@ where
     S: SnapshotStore + Send + 'static,
     M: StateMachine,
 {
-    let driver = Driver::new(extra.clock.now(), parts)?;
-    let drops_in_background = extra.drops_in_background;
-    let (mut event_loop, handle) = EventLoop::new(driver, extra, mpsc::channel(REQUEST_QUEUE), events);
+    let mut driver = Driver::new(hooks.clock.now(), parts)?;
+    driver.set_founding_term(hooks.founding_term);
+    let drops_in_background = hooks.drops_in_background;
+    let (mut event_loop, handle) = EventLoop::new(driver, hooks, mpsc::channel(REQUEST_QUEUE), events);
     if !drops_in_background {
         return Ok((handle, tokio::spawn(async move { event_loop.run().await })));
     }

@@ -37,7 +37,7 @@ pub use status::{PeerStatus, Status};
 
 use crate::block::BlockBuilder;
 use crate::error::{ProposeError, TransferError};
-use crate::membership::configuration::{Configuration, ExtraChange, MemberChange};
+use crate::membership::configuration::{Configuration, MembershipChange};
 use crate::raft::effect::Effect;
 use crate::raft::input::Input;
 use crate::raft::message::Message;
@@ -152,22 +152,13 @@ impl Raft {
     ///
     /// # Errors
     /// [`ProposeError`]: nothing was appended.
-    pub fn change_members(&mut self, now: Time, changes: &[MemberChange]) -> Result<EntryId, ProposeError> {
-        self.change_members_with(now, changes, &ExtraChange::default())
-    }
-
-    /// Like [`change_members`](Self::change_members), with the additional options in [`ExtraChange`].
-    ///
-    /// # Errors
-    /// [`ProposeError`]: nothing was appended.
-    pub fn change_members_with(
+    pub fn change_members(
         &mut self,
         now: Time,
-        changes: &[MemberChange],
-        extra: &ExtraChange,
+        change: impl Into<MembershipChange>,
     ) -> Result<EntryId, ProposeError> {
         match (self.advance_to(now), &mut self.role) {
-            (true, Role::Leader(leader)) => leader.change_members(&mut self.server, changes, extra),
+            (true, Role::Leader(leader)) => leader.change_members(&mut self.server, change.into()),
             _ => Err(ProposeError::NotLeader { leader: self.leader_id() }),
         }
     }

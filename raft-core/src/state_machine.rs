@@ -59,7 +59,6 @@ pub trait StateMachine: Send + 'static {
 
     /// Whether to postpone this entry and all later ones, for example until memory is available. The node keeps
     /// replicating and voting, and checks again after each input.
-    #[doc(hidden)]
     fn defers(&self, _entry: &EntryRef<'_>) -> bool {
         false
     }
@@ -97,7 +96,6 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Type information that a kv-service `Replica` provides for its own state machines.
-    #[doc(hidden)]
     fn reflection(&self) -> Option<Box<dyn Any>> {
         None
     }

@@ -1,7 +1,7 @@
 //! Test tools: a simulated cluster, the safety rules, and conformance suites for this crate's traits.
 
 /// Defines an enum of requirements. Each variant's text is both its doc comment and its `Display` output.
-macro_rules! sentences {
+macro_rules! rules {
     ($(#[$attribute:meta])* $rules:ident { $($name:ident: $text:literal,)* }) => {
         $(#[$attribute])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -39,20 +39,10 @@ pub mod suite;
 pub mod transport_suite;
 pub mod world;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 pub use sim_fs::SimFs;
 
 use crate::block::{Block, BlockBuilder, EntryKind};
 use crate::types::EntryId;
-
-#[doc(hidden)]
-pub use {dice as draw, sim_log::SimLog, sim_snapshots::SimSnapshots};
-
-/// Locks a mutex. A panic never leaves the data invalid, so a poisoned lock is still usable.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 fn single_entry_block(id: EntryId, kind: EntryKind, payload: &[u8]) -> Block {
     let mut builder = BlockBuilder::new();

@@ -22,9 +22,10 @@ use std::collections::VecDeque;
 use std::io::ErrorKind;
 use std::mem;
 use std::path::PathBuf;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex};
 use raft_core::NodeId;
 use raft_core::fs::{Fs, is_full};
 use raft_core::storage::{LogEvent, Sink};
@@ -188,24 +189,24 @@ impl<F: Fs> Background<F> {
     fn new_reserve(shared: Weak<Shared<F>>, stats: Arc<LogStats>) -> Reserve {
         Reserve::new(stats, move || {
             if let Some(shared) = shared.upgrade() {
-                lock(&shared.pending).has_new_reserve = true;
+                shared.pending.lock().has_new_reserve = true;
                 Self(shared).request_spare();
             }
         })
     }
 
     fn request_spare(&self) {
-        lock(&self.0.pending).spare = NextAttempt::Now;
+        self.0.pending.lock().spare = NextAttempt::Now;
         self.0.work_added.notify_all();
     }
 
     /// Removes one compacted segment. If there is none, writes the next piece of the spare file (the
     /// preallocated file for the next segment). Returns `false` if nothing is left to do for now.
     pub(crate) fn step(&self) -> bool {
-        let files = &mut *lock(&self.0.files);
+        let files = &mut *self.0.files.lock();
         files.is_awaited = false;
         let (to_remove, next_attempt) = {
-            let pending = &mut *lock(&self.0.pending);
+            let pending = &mut *self.0.pending.lock();
             let next_attempt = mem::replace(&mut pending.spare, NextAttempt::Unscheduled);
             if pending.failure.is_some() {
                 pending.to_remove.clear();
@@ -221,7 +222,7 @@ impl<F: Fs> Background<F> {
         if next_attempt == NextAttempt::Unscheduled {
             return false;
         }
-        let has_new_reserve = mem::take(&mut lock(&self.0.pending).has_new_reserve);
+        let has_new_reserve = mem::take(&mut self.0.pending.lock().has_new_reserve);
         let reserve = self.0.reserve.with_margin(self.0.normal_length);
         let freed = if has_new_reserve {
             self.free_space_for_reserve(files, reserve)
@@ -234,7 +235,7 @@ impl<F: Fs> Background<F> {
             self.0.stats.failed_preparations.add(1);
             NextAttempt::Unscheduled
         });
-        let pending = &mut *lock(&self.0.pending);
+        let pending = &mut *self.0.pending.lock();
         // Keep a request that arrived during this step, because the reserve may have changed.
         if pending.spare == NextAttempt::Unscheduled {
             pending.spare = next_attempt;
@@ -256,7 +257,7 @@ impl<F: Fs> Background<F> {
         let removed = self.remove_file(files, path, file, length);
         let is_removed = removed.is_ok();
         self.0.stats.segments_removed.add(u64::from(is_removed));
-        let pending = &mut *lock(&self.0.pending);
+        let pending = &mut *self.0.pending.lock();
         (pending.failure, pending.spare) = (removed.err(), NextAttempt::Now);
         is_removed
     }
@@ -400,7 +401,7 @@ impl<F: Fs> Background<F> {
 
     /// Updates the flags, and sends an event if the disk has become full or has free space again.
     fn update_disk_full(&self, change: impl FnOnce(&mut DiskFullFlags)) {
-        let full = &mut *lock(&self.0.full);
+        let full = &mut *self.0.full.lock();
         let was_full = full.any();
         change(full);
         if full.any() != was_full {
@@ -453,12 +454,12 @@ impl<F: Fs> Background<F> {
     ) -> Result<Option<Segment<F>>, IoFailure> {
         // If the background thread is writing a piece of the spare file, this call waits until the piece is
         // written.
-        let files = &mut *lock(&self.0.files);
+        let files = &mut *self.0.files.lock();
         files.target_length = min_length.max(self.0.normal_length);
         files.is_awaited = true;
         let was_prepared = files.has_spare();
         if !was_prepared && !self.complete_spare(files, min_length)? {
-            lock(&self.0.pending).spare = NextAttempt::AfterDelay;
+            self.0.pending.lock().spare = NextAttempt::AfterDelay;
             return Ok(None);
         }
         let spare = files.spare.take().expect("the spare file is complete");
@@ -480,13 +481,13 @@ impl<F: Fs> Background<F> {
 
     /// Removes a segment in the background. The caller must pass segments in order, oldest first.
     pub(crate) fn discard(&self, segment: Arc<Segment<F>>) {
-        lock(&self.0.pending).to_remove.push_back(segment);
+        self.0.pending.lock().to_remove.push_back(segment);
         self.0.work_added.notify_all();
     }
 
     /// Returns an error if a segment could not be removed. In this case, the log must stop.
     pub(crate) fn check(&self) -> Result<(), IoFailure> {
-        let pending = &mut *lock(&self.0.pending);
+        let pending = &mut *self.0.pending.lock();
         let Some(failure) = pending.failure.take() else { return Ok(()) };
         // Cancel the pending removals. The segment whose removal failed may still exist, so removing a later
         // segment would leave a gap in the log.
@@ -500,26 +501,25 @@ impl<F: Fs> Background<F> {
         let is_idle = |pending: &mut PendingWork<F>| {
             !pending.is_closed && pending.to_remove.is_empty() && pending.spare != NextAttempt::Now
         };
-        let pending = lock(&self.0.pending);
-        let pending = if pending.spare == NextAttempt::AfterDelay {
-            let woken = self.0.work_added.wait_timeout_while(pending, RETRY_DELAY, is_idle);
-            woken.unwrap_or_else(PoisonError::into_inner).0
+        let mut pending = self.0.pending.lock();
+        if pending.spare == NextAttempt::AfterDelay {
+            self.0.work_added.wait_while_for(&mut pending, is_idle, RETRY_DELAY);
         } else {
-            self.0.work_added.wait_while(pending, is_idle).unwrap_or_else(PoisonError::into_inner)
-        };
+            self.0.work_added.wait_while(&mut pending, is_idle);
+        }
         !pending.is_closed || !pending.to_remove.is_empty()
     }
 
     /// Stops creating segments, because the log is closed. Segments already passed to `discard` are still
     /// removed.
     pub(crate) fn close(&self) {
-        lock(&self.0.pending).is_closed = true;
+        self.0.pending.lock().is_closed = true;
         self.0.work_added.notify_all();
     }
 
     /// Ends all work, because the log has failed.
     pub(crate) fn abandon(&self) {
-        lock(&self.0.pending).to_remove.clear();
+        self.0.pending.lock().to_remove.clear();
         self.close();
     }
 }
@@ -529,10 +529,4 @@ fn none_if_full<T>(result: Result<T, IoFailure>) -> Result<Option<T>, IoFailure>
         Err(error) if is_full(&error.source) => Ok(None),
         result => result.map(Some),
     }
-}
-
-/// Locks `mutex`, even if another thread has panicked while it held the lock. This is safe: at worst, the
-/// panic has closed the spare file, and the log opens or creates that file again.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -477,7 +477,7 @@ impl BatchBlock {
 
     /// Whether the block contains a configuration entry. `table` is the table section.
     pub(crate) fn has_configuration(&self, table: &[u8]) -> bool {
-        let mut rows = table[self.table.clone()].chunks_exact(ROW_BYTES);
-        rows.any(|row| row[ROW_KIND_OFFSET] == EntryKind::Configuration as u8)
+        let (rows, _) = table[self.table.clone()].as_chunks::<ROW_BYTES>();
+        rows.iter().any(|row| row[ROW_KIND_OFFSET] == EntryKind::Configuration as u8)
     }
 }

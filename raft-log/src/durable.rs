@@ -1,8 +1,9 @@
 //! The durable part of the log. The writer adds batches after syncing them, and readers look up entries.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use raft_core::LogIndex;
 use raft_core::fs::Fs;
 
@@ -84,13 +85,11 @@ impl<F: Fs> DurableLog<F> {
         state.index.remove_oldest(oldest.sequence)
     }
 
-    /// Ignores lock poisoning: only a broken invariant of the index can cause a panic under the lock. Even
-    /// then, readers return no corrupt data, because they verify the checksums of every batch.
     fn state(&self) -> RwLockReadGuard<'_, State<F>> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
+        self.0.read()
     }
 
     fn state_mut(&self) -> RwLockWriteGuard<'_, State<F>> {
-        self.0.write().unwrap_or_else(PoisonError::into_inner)
+        self.0.write()
     }
 }

@@ -18,7 +18,6 @@ mod aligned;
 mod background;
 mod batch;
 mod compaction;
-mod compat;
 mod directory;
 mod durable;
 mod error;
@@ -48,13 +47,8 @@ mod writer;
 
 pub use batch::{BatchFault, BatchKind};
 pub use error::{Action, Damage, IoFailure, OpenError, ReadError, WriteError};
-#[doc(hidden)]
-pub use free_space::FreeSpace;
-#[doc(hidden)]
-pub use inspect::salvage::{Salvage, salvage};
 pub use inspect::{DamagedEntries, Inspection, MetadataContents, SegmentContents, inspect, inspect_metadata};
 pub use log::SegmentedLog;
-pub use map::release_free_memory;
 pub use open::{create, identify, open, open_recent};
 pub use options::{LogOptions, Verify};
 pub use page::{Magic, PageFault};
@@ -64,5 +58,10 @@ pub use reserve::Reserve;
 pub use stats::LogStats;
 pub use thread::LogThread;
 
+/// What only kv-service needs. It may change in any release.
 #[doc(hidden)]
-pub use raft_core::metrics::Counter;
+pub mod internal {
+    pub use crate::free_space::FreeSpace;
+    pub use crate::inspect::salvage::{Salvage, salvage};
+    pub use crate::map::release_free_memory;
+}

@@ -16,10 +16,11 @@ use std::io;
 use std::os::fd::BorrowedFd;
 use std::slice;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use memmap2::{MmapOptions, MmapRaw, UncheckedAdvice};
+use parking_lot::Mutex;
 
 /// The maximum length of a [`Window`]. A longer view gets a window of its own length.
 const WINDOW_BYTES: usize = 4 << 20;
@@ -89,7 +90,7 @@ impl Map {
     }
 
     fn window(&self, start: usize, end: usize) -> Arc<Window> {
-        let mut last_window = self.last_window.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_window = self.last_window.lock();
         let reusable = last_window
             .upgrade()
             .filter(|window| window.start <= start && end <= window.start + WINDOW_BYTES);
@@ -130,7 +131,6 @@ impl AsRef<[u8]> for View {
 }
 
 /// Makes glibc's allocator return its free memory to the system. Does nothing with other C libraries.
-#[doc(hidden)]
 pub fn release_free_memory() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {

@@ -1,8 +1,10 @@
 //! The disk space that the log leaves free for the next snapshot.
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+
+use parking_lot::RwLock;
 
 use crate::stats::LogStats;
 
@@ -65,7 +67,7 @@ impl Reserve {
     /// a file that is then deleted would count as both reusable and free until the next `set`, and the log could take
     /// the snapshot's space.
     pub fn count_reusable(&self, measure: impl Fn() -> u64 + Send + Sync + 'static) {
-        *self.0.reusable.write().unwrap_or_else(PoisonError::into_inner) = Box::new(measure);
+        *self.0.reusable.write() = Box::new(measure);
     }
 
     /// Sets how many more short segments the log may create in the reserved space. Initially, there is no limit.
@@ -98,7 +100,7 @@ impl Reserve {
     }
 
     pub(crate) fn measure_reusable(&self) -> u64 {
-        let measure = self.0.reusable.read().unwrap_or_else(PoisonError::into_inner);
+        let measure = self.0.reusable.read();
         measure()
     }
 
@@ -111,7 +113,7 @@ impl Reserve {
     /// Uses a permit if there is one. Returns the bytes that a short segment of `length` bytes must leave free.
     pub(crate) fn use_permit(&self, length: u64) -> u64 {
         let used =
-            self.0.permits.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
+            self.0.permits.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
         if used.is_ok() { 0 } else { self.with_margin(length) }
     }
 }

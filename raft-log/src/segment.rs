@@ -20,9 +20,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use raft_core::NodeId;
 use raft_core::fs::{File, Fs};
 
@@ -189,7 +190,7 @@ impl<F: Fs> Segment<F> {
             self.durable_end() <= offset && end <= self.capacity,
             "cannot overwrite durable bytes or write past the end of the segment"
         );
-        let is_direct = self.is_direct.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_direct = self.is_direct.lock();
         let written = match *is_direct {
             true => match direct.map(|direct| direct.write_all_at(pages, offset)) {
                 None => self.file.write_direct_at(pages, offset),
@@ -206,7 +207,7 @@ impl<F: Fs> Segment<F> {
 
     /// Makes all later writes use the page cache. Waits for a write that has already started.
     pub(crate) fn use_page_cache(&self) {
-        *self.is_direct.lock().unwrap_or_else(PoisonError::into_inner) = false;
+        *self.is_direct.lock() = false;
     }
 
     #[track_caller]

@@ -41,15 +41,6 @@ pub struct LogStats {
     pub reads: Counter,
     /// Reads that found corrupt entries. If this is not 0, check the disk.
     pub damaged_reads: Counter,
-    #[doc(hidden)]
-    #[deprecated(note = "use `syncs.read().count()`")]
-    pub log_syncs: Counter,
-    #[doc(hidden)]
-    #[deprecated(note = "use `syncs`")]
-    pub last_sync_micros: Counter,
-    #[doc(hidden)]
-    #[deprecated(note = "use `syncs.read().total`")]
-    pub total_sync_micros: Counter,
 }
 
 impl LogStats {

@@ -186,7 +186,6 @@ impl<F: Fs> Tail<F> {
             tracing::warn!("{segment}: an fsync took {latency:.0?} and delayed writes; check the disk");
         }
         self.stats.syncs.record(latency);
-        crate::compat::count_sync(&self.stats, latency);
         self.stats.bytes_written.add(self.buffer.len() as u64);
         self.stats.batches.add(self.link.sequence - 1 - self.watermark);
         self.stats.entries.add(self.changes.iter().filter_map(Change::entries).sum());

@@ -115,6 +115,9 @@ struct AccessState {
     /// The listener's log of rejected certificates, and the remote address to report in it.
     #[cfg(feature = "tls")]
     refusal_log: Option<(Arc<RefusalLog>, String)>,
+    /// Tells the listener that the certificate is still in use.
+    #[cfg(feature = "tls")]
+    certificate_record: OnceLock<Option<Arc<()>>>,
 }
 
 impl Access {
@@ -190,9 +193,10 @@ impl Access {
         self.grant();
     }
 
-    pub(crate) fn grant_with_certificate(&self, common_name: Option<String>) {
+    pub(crate) fn grant_with_certificate(&self, common_name: Option<String>, record: Option<Arc<()>>) {
         if let Some(state) = &self.0 {
             state.common_name.get_or_init(|| common_name);
+            state.certificate_record.get_or_init(|| record);
         }
         self.grant();
     }

@@ -4,8 +4,6 @@
 // Rustdoc uses the first definition of a link, so the links above replace those of README.md.
 #![doc = include_str!("../README.md")]
 
-#[cfg(feature = "transport")]
-mod compat;
 #[cfg(feature = "connector")]
 pub mod connector;
 pub mod frame;
@@ -17,11 +15,15 @@ mod transport;
 
 #[cfg(feature = "transport")]
 pub use transport::{
-    BackoffBounds, ConnectionError, Dialer, ExtraOptions, ForeignCaller, Greeting, LaneBounds, Lineage,
-    Local, NetTransport, Options, PeerConnectors, PeerStatistics, PeerStream, Peers, Places, RefusedCopy,
-    Statistics, StatisticsByPeer, answer_greetings, codec, greet, handshake, open_stream,
+    BackoffBounds, ConnectionError, Dialer, ExtraOptions, ForeignCaller, Greeting, KnownAddresses,
+    LaneBounds, Lineage, Local, NetTransport, Options, PeerConnectors, PeerStatistics, PeerStream, Peers,
+    RefusedCopy, Statistics, StatisticsByPeer, answer_greetings, codec, greet, handshake, open_stream,
 };
 
-#[cfg(feature = "transport")]
+#[cfg(feature = "tls")]
+/// What only kv-service and kv-client need. It may change in any release.
 #[doc(hidden)]
-pub use compat::Counter;
+pub mod internal {
+    pub use crate::tls::expiries::expiries_in;
+    pub use crate::tls::pem::{is_inline_pem, read_pem};
+}

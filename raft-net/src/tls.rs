@@ -13,7 +13,8 @@
 mod accepting;
 mod algorithms;
 mod cert_error;
-mod expiries;
+mod client_certs;
+pub(crate) mod expiries;
 mod files;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
@@ -23,7 +24,8 @@ mod local_chains;
 mod oids;
 mod options;
 mod paths;
-mod pem;
+pub(crate) mod pem;
+mod rejection;
 mod reverse_dns;
 mod risks;
 mod rules;
@@ -44,16 +46,15 @@ use rustls::pki_types::ServerName;
 use tokio_rustls::TlsConnector as Handshake;
 
 pub use expiries::Expiry;
-#[doc(hidden)]
-pub use expiries::expiries_in;
 pub use files::{Tls, TlsError, TlsFiles};
 pub use options::{Identity, Servers, TlsOptions, TlsVersion};
 pub use paths::unusual_paths;
-#[doc(hidden)]
-pub use pem::read_pem;
+use pem::read_pem;
+pub use watched::RefusedFile;
 
 use crate::connector::{Accepted, Access, BoxStream, Connector, Listener, RefusalLog, UNIX_PREFIX};
 use accepting::{Handshaker, LazyTlsStream};
+use rejection::{Explained, Presented};
 use source_address::AddressCheck;
 use x509::Certificate;
 
@@ -107,11 +108,18 @@ impl<C: Connector> TlsConnector<C> {
             (config.alpn_protocols, name) = (vec![b"h2".to_vec()], host(address));
         }
         let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
-        let connected = Handshake::from(Arc::new(config)).connect(name, stream).await;
+        let presented = self.tls.current().dial_cert().and_then(Presented::new);
+        let mut connected = Handshake::from(Arc::new(config)).connect(name, stream).await;
+        if let Some(presented) = &presented {
+            connected = connected.map_err(|error| presented.explain(error));
+        }
         let stream = connected.map_err(|error| verifier.explain(error))?;
         let chain = Certificate::parse_all(stream.get_ref().1.peer_certificates().unwrap_or_default())?;
         rules::require_allowed(&self.tls, &chain)?;
-        Ok(Box::new(stream))
+        match presented {
+            Some(presented) => Ok(Box::new(Explained { stream, presented })),
+            None => Ok(Box::new(stream)),
+        }
     }
 }
 

@@ -38,7 +38,7 @@ mod snapshot_transfer;
 mod statistics;
 
 pub use backoff::BackoffBounds;
-pub use clone_detection::{Places, RefusedCopy};
+pub use clone_detection::{KnownAddresses, RefusedCopy};
 pub use dialer::{Dialer, greet, open_stream};
 pub use error::ConnectionError;
 pub use greeting::{Greeting, answer_greetings};

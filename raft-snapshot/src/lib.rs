@@ -11,7 +11,7 @@
 // Rustdoc uses the first definition of a link, so the links above replace those of README.md.
 #![doc = include_str!("../README.md")]
 
-mod compat;
+mod arriving;
 mod directory;
 mod error;
 mod extent;
@@ -20,7 +20,6 @@ mod format;
 mod inbox;
 mod inspect;
 mod layout;
-mod lock;
 mod name;
 mod options;
 mod page;
@@ -41,8 +40,13 @@ pub use error::{FsError, JobError, OpenError, OptionsError, SyncFailedBefore, Tr
 pub use file_error::{FileError, Flaw, Part};
 pub use inspect::{Inspected, inspect, reusable_bytes};
 pub use options::{MAX_CHUNK_BYTES, Options};
-#[doc(hidden)]
-pub use preview::{Verification, load_newest, preview, preview_pages};
 pub use recovery::{Damaged, Findings, OpenReport};
 pub use store::SnapshotFiles;
 pub use thread::SnapshotThread;
+
+/// What only kv-service needs. It may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::arriving::arriving_body;
+    pub use crate::preview::{Verification, load_newest, preview, preview_pages};
+}

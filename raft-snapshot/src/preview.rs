@@ -14,7 +14,7 @@ use crate::read_ahead::ReadAhead;
 use crate::reader::BodyReader;
 use crate::scan::{ReadMode, Verified};
 
-/// Proof that a snapshot file is durable and intact. [`SnapshotFiles::look_with`](crate::SnapshotFiles::look_with) then
+/// Proof that a snapshot file is durable and intact. [`SnapshotFiles::look_verified`](crate::SnapshotFiles::look_verified) then
 /// need not read the file again.
 #[non_exhaustive]
 pub struct Verification<F: Fs>(pub(crate) Verified<F::File>);

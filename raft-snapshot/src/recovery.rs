@@ -55,16 +55,15 @@ impl<F: Fs> SnapshotFiles<F> {
     /// # Errors
     /// See [`OpenError`].
     pub fn look(dir: &Path, fs: F, options: Options) -> Result<Findings<F>, OpenError> {
-        Self::look_with(dir, fs, options, None)
+        Self::look_verified(dir, fs, options, None)
     }
 
-    /// Like [`look`](Self::look), but does not read a snapshot again that [`load_newest`](crate::load_newest) has just
+    /// Like [`look`](Self::look), but does not read a snapshot again that [`load_newest`](crate::internal::load_newest) has just
     /// verified in this directory.
     ///
     /// # Errors
     /// See [`OpenError`].
-    #[doc(hidden)]
-    pub fn look_with(
+    pub fn look_verified(
         dir: &Path,
         fs: F,
         options: Options,

@@ -2,9 +2,10 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 
+use parking_lot::{Mutex, MutexGuard};
 use raft_core::fs::{File, Fs};
 use raft_core::snapshot::{ChunkSource, SnapshotInfo, SnapshotMeta};
 use raft_core::types::EntryId;
@@ -13,7 +14,6 @@ use crate::directory::{Directory, drop_cache};
 use crate::error::{Closing, FsError};
 use crate::file_error::FileError;
 use crate::inbox::Inbox;
-use crate::lock::lock;
 use crate::name::Name;
 use crate::options::Options;
 use crate::reader::BodyReader;
@@ -38,7 +38,7 @@ impl<F: Fs> Shared<F> {
 
     /// The newest published snapshot. Never waits for the disk.
     pub(crate) fn latest(&self) -> Option<Arc<Verified<F::File>>> {
-        lock(&self.latest).clone()
+        self.latest.lock().clone()
     }
 
     /// Last entry of the newest published snapshot, or [`EntryId::ZERO`] if there is none.
@@ -53,7 +53,7 @@ impl<F: Fs> Shared<F> {
     }
 
     pub(crate) fn set_latest(&self, snapshot: Arc<Verified<F::File>>) {
-        *lock(&self.latest) = Some(snapshot);
+        *self.latest.lock() = Some(snapshot);
     }
 
     /// Reads a new file from the disk, not from the page cache, and verifies all of it. Returns an error soon
@@ -80,7 +80,7 @@ impl<F: Fs> Shared<F> {
     /// Locks the state of incoming transfers. Blocks while a `ChunkSink` method runs, or while the worker
     /// publishes a received file.
     pub(crate) fn inbox(&self) -> MutexGuard<'_, Inbox<F::File>> {
-        lock(&self.inbox)
+        self.inbox.lock()
     }
 
     /// Implements [`SnapshotStore::latest`](raft_core::storage::SnapshotStore::latest).

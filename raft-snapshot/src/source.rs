@@ -2,17 +2,17 @@
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::{io, mem};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use raft_core::fs::File;
 use raft_core::snapshot::ChunkSource;
 use raft_core::types::EntryId;
 
 use crate::error::TransferError;
 use crate::layout::read_range;
-use crate::lock::lock;
 use crate::scan::Verified;
 
 /// Bytes read from a snapshot between evictions from the page cache. Otherwise a large snapshot would push other data out
@@ -53,7 +53,7 @@ impl<F: File> Sources<F> {
     pub(crate) fn open(&self, path: PathBuf, snapshot: Arc<Verified<F>>) -> FileSource<F> {
         let last = snapshot.info.meta.last;
         let slot = Arc::new(Mutex::new(Slot { snapshot: Some(snapshot), was_used: true }));
-        let mut slots = lock(&self.slots);
+        let mut slots = self.slots.lock();
         slots.retain(|slot| slot.strong_count() > 0);
         slots.push(Arc::downgrade(&slot));
         FileSource { path, last, slot }
@@ -63,9 +63,9 @@ impl<F: File> Sources<F> {
     /// previous call stay open unless `closes_active` is set.
     pub(crate) fn close_older(&self, newest: EntryId) -> bool {
         let closes_active = self.closes_active.load(Ordering::Relaxed);
-        let slots: Vec<_> = lock(&self.slots).iter().filter_map(Weak::upgrade).collect();
+        let slots: Vec<_> = self.slots.lock().iter().filter_map(Weak::upgrade).collect();
         let take = |slot: &Arc<Mutex<Slot<F>>>| {
-            let mut slot = lock(slot);
+            let mut slot = slot.lock();
             let is_stalled = !mem::take(&mut slot.was_used);
             slot.snapshot
                 .take_if(|snapshot| (is_stalled || closes_active) && snapshot.info.meta.last < newest)
@@ -79,7 +79,7 @@ impl<F: File> Sources<F> {
 impl<F: File> ChunkSource for FileSource<F> {
     fn read_chunk(&mut self, number: u64) -> io::Result<Bytes> {
         let snapshot = {
-            let mut slot = lock(&self.slot);
+            let mut slot = self.slot.lock();
             slot.was_used = true;
             slot.snapshot.clone().ok_or(TransferError::Removed { last: self.last })?
         };

@@ -31,13 +31,12 @@ async fn main() -> Result<()> {
     while !replicas[2].is_leader().await? {
         replicas.rotate_left(1);
     }
-    let Reply::Session(session) = replicas[0].execute(&Command::Open { nonce: 7 }).await? else {
-        return Err("`Open` returns no session".into());
-    };
+    let mut client = seats::connect(&replicas[0]).await?;
+    let session = client.id();
     let reserve = |request, timeout| Command::Reserve { session, request, timeout };
-    assert_eq!(replicas[2].execute(&reserve(1, LONG)).await?, Reply::Ticket(Ok(1)));
+    assert_eq!(seats::reserve(&replicas[2], &mut client, LONG).await?, Reply::Ticket(Ok(1)));
     let began = Instant::now();
-    assert_eq!(replicas[2].execute(&reserve(2, SHORT)).await?, Reply::Ticket(Ok(2)));
+    assert_eq!(seats::reserve(&replicas[2], &mut client, SHORT).await?, Reply::Ticket(Ok(2)));
 
     // The next leader repeats the reply, and its task expires the reservation.
     replicas[2].stop_shared().await?;

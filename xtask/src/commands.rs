@@ -1,6 +1,5 @@
 //! The subcommands. Each file defines the arguments and the function `run`.
 
-pub(crate) mod api;
 pub(crate) mod bench;
 pub(crate) mod bugs;
 pub(crate) mod campaign;

@@ -30,7 +30,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 use crate::commands::{
-    api, bench, bugs, campaign, chaos, cluster_down, cluster_status, cluster_up, cont, env, fuzz, kill, lint,
+    bench, bugs, campaign, chaos, cluster_down, cluster_status, cluster_up, cont, env, fuzz, kill, lint,
     outages, package, release, restart, sim, stop, test,
 };
 
@@ -62,10 +62,8 @@ enum Command {
     Cont(cont::Args),
     /// Run the workspace's tests, or another test suite.
     Test(test::Args),
-    /// Run rustfmt, clippy, rustdoc, the API check and tidy.
+    /// Run rustfmt, clippy, rustdoc and tidy.
     Lint(lint::Args),
-    /// Check that no public API item of the last release was changed or removed.
-    Api(api::Args),
     /// Check repository conventions that other tools do not cover.
     Tidy(commands::tidy::Args),
     /// Run the simulator: clusters under random faults, with safety checks at every step.
@@ -102,7 +100,6 @@ fn main() -> ExitCode {
         Command::Cont(args) => cont::run(&args),
         Command::Test(args) => test::run(&args),
         Command::Lint(args) => lint::run(&args),
-        Command::Api(args) => api::run(&args),
         Command::Tidy(args) => commands::tidy::run(&args),
         Command::Sim(args) => sim::simulate(&args),
         Command::Explore(args) => sim::explore(&args),

@@ -76,22 +76,6 @@ pub(crate) struct Package {
     pub(crate) dependencies: Vec<Dependency>,
     /// The features and dependencies that each feature enables.
     pub(crate) features: BTreeMap<String, Vec<String>>,
-    targets: Vec<Target>,
-}
-
-/// A cargo target: a library, binary, test or example.
-#[derive(Debug, Deserialize)]
-struct Target {
-    name: String,
-    kind: Vec<String>,
-}
-
-impl Package {
-    /// The name of the crate's library in Rust paths. `None` if the crate has no library.
-    pub(crate) fn lib_name(&self) -> Option<&str> {
-        let library = self.targets.iter().find(|target| target.kind.iter().any(|kind| kind == "lib"));
-        library.map(|target| target.name.as_str())
-    }
 }
 
 /// One declared dependency.

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 
 use super::{Client, decode};
-use crate::command::{AccessChange, AccessList};
-use crate::error::{Cause, Error};
-use crate::protocol::Body;
+use crate::command::{AccessChange, AccessList, RoleUsage, Secret};
+use crate::error::{Cause, Error, Problem};
+use crate::protocol::{BadRequest, Body, Refusal};
 
 impl Client {
     /// Changes the users or roles, or turns authentication on or off. While authentication is on, the client must be
@@ -29,5 +29,37 @@ impl Client {
     /// See [`Error`].
     pub async fn access(&self) -> Result<AccessList, Error> {
         Ok(self.call(&mut self.attempts(), &Body::Access, &Bytes::new(), decode::access).await?.value)
+    }
+
+    /// Returns the usage and limits of the roles that [`access`](Self::access) lists. The list is empty if the node
+    /// runs a release without limits.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn role_usage(&self) -> Result<Vec<RoleUsage>, Error> {
+        match self.call(&mut self.attempts(), &Body::RoleUsage, &Bytes::new(), decode::access).await {
+            Err(Error::NotApplied(Cause::Refused(refused)))
+                if matches!(
+                    refused.problem,
+                    Problem::Refused(Refusal::BadRequest(BadRequest::Undecodable { .. }))
+                ) =>
+            {
+                Ok(Vec::new())
+            }
+            response => Ok(response?.value),
+        }
+    }
+
+    /// Changes the password of the client's own user, which needs no role. Later calls need a new client.
+    ///
+    /// # Errors
+    /// As for [`change_access`](Self::change_access).
+    pub async fn change_password(&self, current: Secret, new: Secret) -> Result<(), Error> {
+        new.check_password().map_err(|error| Error::NotApplied(Cause::Invalid(error)))?;
+        let mut attempts = self.attempts();
+        attempts.at_most_once = true;
+        self.call(&mut attempts, &Body::ChangePassword { current, new }, &Bytes::new(), decode::outcome)
+            .await?;
+        Ok(())
     }
 }

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 
 use crate::command::records::{Page, Record};
-use crate::command::{AccessList, KeyValues, Outcome};
+use crate::command::{KeyValues, Outcome};
 use crate::error::Problem;
-use crate::protocol::{Answer, Member, NodeReport, decode_head};
+use crate::protocol::{Answer, Member, NodeStatus, decode_head};
 use crate::response::Versioned;
 
 /// A frame's tail (its raw payload) is copied if it has fewer bytes than this. Without the copy, a
@@ -41,7 +42,7 @@ pub(super) fn page(answer: Answer, tail: Bytes) -> Result<Page, Problem> {
     Ok(Page { records, more, total })
 }
 
-pub(super) fn status(answer: Answer, tail: Bytes) -> Result<NodeReport, Problem> {
+pub(super) fn status(answer: Answer, tail: Bytes) -> Result<NodeStatus, Problem> {
     match answer {
         Answer::Status => serde_json::from_slice(&tail).map_err(|error| Problem::Status(Arc::new(error))),
         _ => Err(Problem::Unexpected { expected: "status" }),
@@ -69,7 +70,7 @@ pub(super) fn leader_moved(answer: Answer, _tail: Bytes) -> Result<u64, Problem>
     }
 }
 
-pub(super) fn access(answer: Answer, tail: Bytes) -> Result<AccessList, Problem> {
+pub(super) fn access<T: DeserializeOwned>(answer: Answer, tail: Bytes) -> Result<T, Problem> {
     match answer {
         Answer::Access => decode_head(&tail).map_err(Problem::Head),
         _ => Err(Problem::Unexpected { expected: "list of users and roles" }),

@@ -54,7 +54,7 @@ impl Client {
                 attempt.deadline = attempts.deadline;
             }
             let timeouts = self.timeouts(attempts, body, tail.len(), &attempt, &connection);
-            let failed = match connection.call(attempts.user, body, tail, &timeouts).await {
+            let failed = match connection.call(body, tail, &timeouts).await {
                 Ok(response) => {
                     let is_write = attempts.is_write(body);
                     attempt.node.record_success();
@@ -70,10 +70,7 @@ impl Client {
                 }
                 Err(failed) => failed,
             };
-            // An authentication error on a forwarded request concerns the original user, not this connection.
-            if attempts.user.is_none() {
-                connection.check_login(&failed);
-            }
+            connection.check_login(&failed);
             drop(connection);
             if self.is_bulk && !has_stalled(&failed.problem, &timeouts) {
                 // Time spent transferring data does not count against a bulk call's deadline. The first
@@ -137,9 +134,7 @@ impl Client {
         attempts.is_commit_slow |=
             matches!(problem, Problem::Refused(Refusal::Unknown(Reason::DeadlinePassed)));
         let failure = node.failure(problem);
-        if attempts.user.is_none()
-            && self.cluster.should_reauthenticate(&failure.problem, &mut attempts.has_reauthenticated)
-        {
+        if self.cluster.should_reauthenticate(&failure.problem, &mut attempts.has_reauthenticated) {
             return Ok(());
         }
         if is_final(&failure.problem) {
@@ -333,6 +328,7 @@ pub(super) const fn is_final(problem: &Problem) -> bool {
                 | Refusal::MembersUnchanged(_)
                 | Refusal::LeaderNotMoved(_)
                 | Refusal::NoRoom
+ | Refusal::RoleFull { .. } | Refusal::RoleTooFast { .. }
                 | Refusal::NotSupportedYet { .. }
                 | Refusal::Compacted { .. }
                 | Refusal::Access(_)
@@ -351,7 +347,13 @@ pub(super) const fn is_final(problem: &Problem) -> bool {
 const fn ends_search(problem: &Problem) -> bool {
     matches!(
         problem,
-        Problem::Refused(Refusal::NoRoom | Refusal::Compacted { .. } | Refusal::RevisionNotReached { .. })
+        Problem::Refused(
+            Refusal::NoRoom
+                | Refusal::RoleFull { .. }
+                | Refusal::RoleTooFast { .. }
+                | Refusal::Compacted { .. }
+                | Refusal::RevisionNotReached { .. }
+        )
     )
 }
 

@@ -33,7 +33,7 @@ impl Client {
     /// and not to the whole scan.
     #[must_use]
     pub fn scan(&self, query: RangeQuery) -> Scan {
-        Scan::pinned(self.clone(), self.with_default_revision(query))
+        Scan::new(self.clone(), self.with_default_revision(query))
     }
 
     /// Creates a watch for the changes of a key.

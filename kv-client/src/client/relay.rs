@@ -30,7 +30,6 @@ const FIRST_REQUEST_ROUND_TRIPS: u32 = 4;
 
 impl Client {
     /// Lets followers forward the requests of this client and its clones while the client cannot reach the leader.
-    #[doc(hidden)]
     pub fn allow_relays(&self) {
         self.cluster.allow_relays();
     }
@@ -83,6 +82,6 @@ impl Client {
         self.send(node, &Body::Access, Deadline::after(timeout)).await.ok()?;
         let response = self.send(node, &Body::Status, Deadline::after(timeout)).await.ok()?;
         let (answer, tail) = response.value;
-        decode::status(answer, tail).ok().map(|report| report.status)
+        decode::status(answer, tail).ok()
     }
 }

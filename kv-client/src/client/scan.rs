@@ -8,7 +8,6 @@ use super::Client;
 use crate::command::RangeQuery;
 use crate::command::records::{Page, Record};
 use crate::error::Error;
-use crate::response::ReadOptions;
 
 /// Reads the keys of a range in ascending order, one page at a time.
 ///
@@ -18,20 +17,13 @@ use crate::response::ReadOptions;
 pub struct Scan {
     client: Client,
     query: RangeQuery,
-    /// The read options for a scan that is not pinned to one revision. `None` for a pinned scan.
-    unpinned: Option<ReadOptions>,
     more: bool,
     records: vec::IntoIter<Record>,
 }
 
 impl Scan {
-    pub(crate) fn pinned(client: Client, query: RangeQuery) -> Self {
-        Self { client, query, unpinned: None, more: true, records: Vec::new().into_iter() }
-    }
-
-    /// Creates a scan that reads each page at the latest revision, so it is unaffected by compaction.
-    pub(crate) fn unpinned(client: Client, query: RangeQuery, options: ReadOptions) -> Self {
-        Self { unpinned: Some(options), ..Self::pinned(client.with_reads(options), query) }
+    pub(crate) fn new(client: Client, query: RangeQuery) -> Self {
+        Self { client, query, more: true, records: Vec::new().into_iter() }
     }
 
     /// Returns the next key, or `None` after the last one.
@@ -67,10 +59,7 @@ impl Scan {
         }
         let response = self.client.range(self.query.clone()).await?;
         let page = response.value;
-        if let Some(options) = self.unpinned {
-            let options = ReadOptions { min_revision: response.revision, ..options };
-            self.client = self.client.clone().with_reads(options);
-        } else if self.query.revision == 0 {
+        if self.query.revision == 0 {
             self.query.revision = response.revision;
         }
         self.more = page.more;

@@ -8,8 +8,9 @@
 mod tests;
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::command::SessionTag;
@@ -84,7 +85,7 @@ impl Session {
     }
 
     fn window(&self) -> MutexGuard<'_, Window> {
-        self.window.lock().expect("no thread panics while it holds the lock")
+        self.window.lock()
     }
 }
 

@@ -2,9 +2,10 @@
 //! session, the next write opens a new one.
 
 use std::mem;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::timeout_at;
 
 use super::session::{Session, SessionWrite};
@@ -38,7 +39,7 @@ enum SessionState {
 
 impl Sessions {
     fn state(&self) -> MutexGuard<'_, SessionState> {
-        self.state.lock().expect("no thread panics while it holds the lock")
+        self.state.lock()
     }
 
     /// Returns the open session, or `None` if the next write must open a session. Fails if the

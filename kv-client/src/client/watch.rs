@@ -154,7 +154,6 @@ impl Watch {
     ///
     /// # Errors
     /// See [`next`](Self::next).
-    #[doc(hidden)]
     pub async fn next_through(
         &mut self,
         revision: u64,

@@ -38,6 +38,16 @@ impl UserId {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret(pub String);
 
+impl Secret {
+    /// Checks the length of a new password.
+    ///
+    /// # Errors
+    /// [`CommandError::Limit`]: the server must refuse the password.
+    pub const fn check_password(&self) -> Result<(), CommandError> {
+        check_limit(Field::Password, self.0.len(), 1, MAX_PASSWORD_BYTES)
+    }
+}
+
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret(…)")
@@ -82,6 +92,30 @@ impl Permission {
     pub fn keys(&self) -> KeyRange<'_> {
         KeyRange { start: &self.start, end: &self.end }
     }
+}
+
+/// The limits of a role. Each is 0 if there is none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RoleLimits {
+    /// The most that [`RoleUsage::bytes`] may be.
+    pub bytes: u64,
+    /// The most bytes per second that the role's users may add to the log.
+    pub write_rate: u64,
+}
+
+/// What a role stores.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RoleUsage {
+    /// The name of the role.
+    pub role: String,
+    /// The part of the quota used by the keys that the role may write, and by its leases.
+    pub bytes: u64,
+    /// The number of leases that the role's users have granted.
+    pub leases: u64,
+    /// The limits of the role.
+    pub limits: RoleLimits,
 }
 
 /// A change to users, roles or the authentication setting. `P` is the password type: clients send a [`Secret`], and the
@@ -154,9 +188,24 @@ pub enum AccessChange<P = Secret> {
         #[serde(with = "serde_bytes")]
         end: Vec<u8>,
     },
+    /// Changes the [`RoleLimits`] of a role. `None` keeps a limit, and 0 removes it. Needs cluster version 7.
+    Limit {
+        /// The name of the role.
+        role: String,
+        /// See [`RoleLimits::bytes`].
+        bytes: Option<u64>,
+        /// See [`RoleLimits::write_rate`].
+        write_rate: Option<u64>,
+    },
 }
 
 impl<P> AccessChange<P> {
+    /// The lowest cluster version that allows the change.
+    #[must_use]
+    pub const fn needed_version(&self) -> u32 {
+        if matches!(self, Self::Limit { .. }) { 7 } else { 1 }
+    }
+
     /// Converts the password of the change, if there is one.
     pub fn map_password<Q>(self, map: impl FnOnce(P) -> Q) -> AccessChange<Q> {
         match self {
@@ -173,6 +222,41 @@ impl<P> AccessChange<P> {
             Self::RemoveRole { name } => AccessChange::RemoveRole { name },
             Self::Permit { role, permission } => AccessChange::Permit { role, permission },
             Self::Forbid { role, start, end } => AccessChange::Forbid { role, start, end },
+            Self::Limit { role, bytes, write_rate } => AccessChange::Limit { role, bytes, write_rate },
+        }
+    }
+}
+
+/// Resembles the `kvctl` command. Names and keys are quoted and escaped, and passwords are left out.
+impl<P> fmt::Display for AccessChange<P> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let range =
+            |start: &[u8], end: &[u8]| format!("\"{}\"..\"{}\"", start.escape_ascii(), end.escape_ascii());
+        match self {
+            Self::Enable => f.write_str("auth enable"),
+            Self::Disable => f.write_str("auth disable"),
+            Self::AddUser { name, .. } => write!(f, "user add {name:?}"),
+            Self::SetPassword { name, .. } => write!(f, "user passwd {name:?}"),
+            Self::RemoveUser { name } => write!(f, "user del {name:?}"),
+            Self::GrantRole { user, role } => write!(f, "user grant {user:?} {role:?}"),
+            Self::RevokeRole { user, role } => write!(f, "user revoke {user:?} {role:?}"),
+            Self::AddRole { name } => write!(f, "role add {name:?}"),
+            Self::RemoveRole { name } => write!(f, "role del {name:?}"),
+            Self::Permit { role, permission } => {
+                let rights = match (permission.read, permission.write) {
+                    (true, true) => "read-write",
+                    (true, false) => "read",
+                    (false, true) => "write",
+                    (false, false) => "nothing",
+                };
+                write!(f, "role allow {role:?} {rights} {}", range(&permission.start, &permission.end))
+            }
+            Self::Forbid { role, start, end } => write!(f, "role forbid {role:?} {}", range(start, end)),
+            Self::Limit { role, bytes, write_rate } => {
+                write!(f, "role limit {role:?}")?;
+                bytes.iter().try_for_each(|bytes| write!(f, " --bytes {bytes}"))?;
+                write_rate.iter().try_for_each(|rate| write!(f, " --write-rate {rate}"))
+            }
         }
     }
 }
@@ -187,9 +271,10 @@ impl AccessChange {
             Self::Enable | Self::Disable => ([None; 2], None, None),
             Self::AddUser { name, password } => ([Some(name), None], password.as_ref(), None),
             Self::SetPassword { name, password } => ([Some(name), None], Some(password), None),
-            Self::RemoveUser { name } | Self::AddRole { name } | Self::RemoveRole { name } => {
-                ([Some(name), None], None, None)
-            }
+            Self::RemoveUser { name }
+            | Self::AddRole { name }
+            | Self::RemoveRole { name }
+            | Self::Limit { role: name, .. } => ([Some(name), None], None, None),
             Self::GrantRole { user, role } | Self::RevokeRole { user, role } => {
                 ([Some(user), Some(role)], None, None)
             }
@@ -201,8 +286,8 @@ impl AccessChange {
         for name in names.into_iter().flatten() {
             check_limit(Field::Name, name.len(), 1, MAX_NAME_BYTES)?;
         }
-        if let Some(Secret(password)) = password {
-            check_limit(Field::Password, password.len(), 1, MAX_PASSWORD_BYTES)?;
+        if let Some(password) = password {
+            password.check_password()?;
         }
         for (field, key) in [Field::Start, Field::End].into_iter().zip(keys.into_iter().flatten()) {
             check_limit(field, key.len(), 0, MAX_KEY_BYTES + 1)?;
@@ -305,6 +390,8 @@ impl AccessError {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -321,8 +408,8 @@ mod tests {
             AccessChange::AddUser { name: name.to_owned(), password }.check()
         };
         assert_eq!(add("ann", "secret"), Ok(()));
-        assert!(matches!(add("", "secret"), Err(CommandError::Limit { field: Field::Name, .. })));
-        assert!(matches!(add("ann", ""), Err(CommandError::Limit { field: Field::Password, .. })));
+        assert_matches!(add("", "secret"), Err(CommandError::Limit { field: Field::Name, .. }));
+        assert_matches!(add("ann", ""), Err(CommandError::Limit { field: Field::Password, .. }));
         assert!(add(&"a".repeat(MAX_NAME_BYTES + 1), "secret").is_err());
         let permission = Permission { start: vec![0; MAX_KEY_BYTES + 2], ..Permission::default() };
         assert!(AccessChange::Permit { role: "reader".to_owned(), permission }.check().is_err());

@@ -445,6 +445,7 @@ impl<'a> Comparison<'a> {
             Target::CreateRevision(number) => (1, number),
             Target::ModRevision(number) => (2, number),
             Target::Lease(number) => (3, number),
+            Target::SignedLease(number) => (5, number.cast_unsigned()),
             Target::Value(value) => {
                 out.push(4);
                 return put_value(out, value);
@@ -469,6 +470,7 @@ impl<'a> Comparison<'a> {
             2 => Target::ModRevision(reader.u64(Field::Target)?),
             3 => Target::Lease(reader.u64(Field::Target)?),
             4 => Target::Value(reader.value(Field::Expected)?),
+            5 => Target::SignedLease(reader.u64(Field::Target)?.cast_signed()),
             found => return Err(CommandError::Newer { field: Field::Target, found }),
         };
         Ok(Self { keys, relation, target })

@@ -32,8 +32,8 @@ impl KeyMeta {
     pub fn layout_head(&self, key_bytes: usize, value_bytes: usize) -> [u8; HEAD_BYTES] {
         let mut head = [0; HEAD_BYTES];
         let numbers = [self.create_revision, self.mod_revision, self.version, self.lease];
-        for (out, number) in head.chunks_exact_mut(8).zip(numbers) {
-            out.copy_from_slice(&number.to_le_bytes());
+        for (out, number) in head.as_chunks_mut().0.iter_mut().zip(numbers) {
+            *out = number.to_le_bytes();
         }
         let key_bytes = u16::try_from(key_bytes).expect("a key is within its limit");
         let value_bytes = u32::try_from(value_bytes).expect("a value is within its limit");

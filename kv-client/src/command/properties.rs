@@ -1,9 +1,8 @@
 //! Static properties of each operation, from which limits, permissions, quota use and costs are derived.
 
-use super::{Command, Delete, KeyRange, Keys, Operation, Put, Query, Transaction};
+use super::{Command, Delete, KeyRange, Keys, Operation, Put, Query, Target, Transaction};
 
 /// What an operation does to its keys.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Properties<'a> {
@@ -27,7 +26,6 @@ pub struct Properties<'a> {
 
 impl Operation<'_> {
     /// Returns `None` for a nested transaction, whose operations have their own properties.
-    #[doc(hidden)]
     #[must_use]
     pub const fn properties(&self) -> Option<Properties<'_>> {
         // There is no wildcard or default, so a new operation does not compile until it declares every property.
@@ -89,7 +87,6 @@ impl Operation<'_> {
 
 impl Query {
     /// The keys that the query reads.
-    #[doc(hidden)]
     #[must_use]
     pub const fn keys(&self) -> Keys<'_> {
         match self {
@@ -103,7 +100,6 @@ impl Query {
 
 impl<'a> Transaction<'a> {
     /// Whether any operation, including those in nested transactions, satisfies `predicate`.
-    #[doc(hidden)]
     pub fn any(&self, predicate: &impl Fn(&Operation<'_>) -> bool) -> bool {
         self.then.iter().chain(&self.or_else).any(|operation| match operation {
             Operation::Transaction(nested) => nested.any(predicate),
@@ -122,31 +118,23 @@ impl<'a> Transaction<'a> {
         !self.has(|operation| operation.writes)
     }
 
-    const fn needed_version(&self) -> u32 {
-        max_needed_version(self.then.as_slice(), max_needed_version(self.or_else.as_slice(), 1))
-    }
-}
-
-/// Returns the cluster version that `operations` require, but at least `version`. Loops by hand because a `const fn`
-/// cannot use iterators.
-const fn max_needed_version(mut operations: &[Operation<'_>], mut version: u32) -> u32 {
-    while let [operation, rest @ ..] = operations {
-        let needed = match operation {
+    fn needed_version(&self) -> u32 {
+        let compared = self.compare.iter().map(|comparison| match comparison.target {
+            Target::SignedLease(_) => 7,
+            _ => 1,
+        });
+        let run = self.then.iter().chain(&self.or_else).map(|operation| match operation {
             Operation::Transaction(nested) => nested.needed_version(),
             other => other.properties().expect("only a transaction has no properties").version,
-        };
-        if needed > version {
-            version = needed;
-        }
-        operations = rest;
+        });
+        compared.chain(run).max().unwrap_or(1)
     }
-    version
 }
 
 impl<'a> Command<'a> {
     /// Whether the command can grow the store. Only these commands are rejected when disks are full.
     #[must_use]
-    pub fn needs_room(&self) -> bool {
+    pub fn grows_store(&self) -> bool {
         match self {
             Self::Transaction(transaction) => transaction.has(|operation| operation.grows),
             Self::GrantLease { .. } => true,
@@ -173,8 +161,9 @@ impl<'a> Command<'a> {
     /// a cluster with a lower version, the server refuses the command. Each new kind of command or operation
     /// needs a new cluster version.
     #[must_use]
-    pub const fn needed_version(&self) -> u32 {
+    pub fn needed_version(&self) -> u32 {
         match self {
+            Self::ChangeAccess { change, .. } => change.needed_version(),
             Self::Transaction(transaction) => transaction.needed_version(),
             Self::Compact { .. }
             | Self::OpenSession
@@ -184,7 +173,6 @@ impl<'a> Command<'a> {
             | Self::ExpireLeases { .. }
             | Self::SetDeadlines { .. }
             | Self::EndSessions { .. }
-            | Self::ChangeAccess { .. }
             | Self::SkipRevisions { .. } => 1,
         }
     }

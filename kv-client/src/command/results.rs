@@ -164,35 +164,30 @@ impl ResultWriter {
     }
 
     /// Caps the buffer at `max_buffered` bytes. Values that do not fit are skipped, but still count toward the total length.
-    #[doc(hidden)]
     #[must_use]
     pub fn keeping(self, max_buffered: usize) -> Self {
         Self { max_buffered, ..self }
     }
 
     /// The total length of the results, including skipped values.
-    #[doc(hidden)]
     #[must_use]
     pub const fn length(&self) -> usize {
         self.bytes.len() + self.skipped
     }
 
     /// Whether a value of length `bytes` would be buffered rather than skipped.
-    #[doc(hidden)]
     #[must_use]
     pub const fn keeps(&self, bytes: usize) -> bool {
         self.skipped == 0 && self.bytes.len().saturating_add(bytes) <= self.max_buffered
     }
 
     /// Whether no value was skipped.
-    #[doc(hidden)]
     #[must_use]
     pub const fn is_complete(&self) -> bool {
         self.skipped == 0
     }
 
     /// Like [`many`](Self::many), but only adds the list's size to the total length, without writing it.
-    #[doc(hidden)]
     pub const fn skip_many(&mut self, bytes: usize) {
         if !self.is_too_long() {
             self.skipped += size_of::<u32>() + bytes;

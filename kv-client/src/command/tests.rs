@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use bytes::Bytes;
 use proptest::prelude::*;
 
@@ -144,7 +146,7 @@ fn an_encoded_command_is_parsed_and_a_truncated_one_is_refused() {
         assert_eq!(Command::validate(&bytes).as_ref(), Ok(command));
         for length in 0..bytes.len() {
             let error = Command::parse(&bytes[..length]).unwrap_err();
-            assert!(matches!(error, CommandError::Truncated { .. }), "{command:?} at {length}: {error}");
+            assert_matches!(error, CommandError::Truncated { .. }, "{command:?} at {length}: {error}");
         }
         bytes.extend([0, 0]);
         assert_eq!(Command::parse(&bytes), Err(CommandError::TrailingBytes { found: 2 }));
@@ -163,7 +165,7 @@ fn only_unknown_versions_kinds_and_tags_count_as_newer() {
     assert_newer(&[1, 1, 2, 2], Field::Flags, 2);
     assert_newer(&[1, 1, 2, 0, 2], Field::Keys, 2);
     assert_newer(&[1, 2, 1, 0, 0, 1, 0, b'k', 4], Field::Relation, 4);
-    assert_newer(&[1, 2, 1, 0, 0, 1, 0, b'k', 0, 5], Field::Target, 5);
+    assert_newer(&[1, 2, 1, 0, 0, 1, 0, b'k', 0, 6], Field::Target, 6);
     assert!(CommandError::Newer { field: Field::Kind, found: 9 }.is_newer());
     assert!(!CommandError::Truncated { field: Field::Kind }.is_newer());
 }
@@ -340,7 +342,7 @@ fn a_session_tag_names_a_session_and_stays_within_the_window() {
     assert!(!check(1, 4, 5), "below the window");
     let mut bytes = Envelope::default().to_bytes();
     bytes[10] = 1;
-    assert!(matches!(Envelope::split(&bytes), Err(CommandError::SessionTag { session: 0, .. })));
+    assert_matches!(Envelope::split(&bytes), Err(CommandError::SessionTag { session: 0, .. }));
 }
 
 #[test]

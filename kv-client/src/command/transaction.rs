@@ -118,6 +118,8 @@ pub enum Target<'a> {
     Lease(u64),
     /// The value of the key.
     Value(&'a [u8]),
+    /// Like `Lease`, but orders the ids as signed numbers, as etcd does. Needs cluster version 7.
+    SignedLease(i64),
 }
 
 impl<'a> Transaction<'a> {
@@ -235,6 +237,7 @@ impl<'a> Comparison<'a> {
             Target::CreateRevision(expected) => number(|meta| meta.create_revision).cmp(&expected),
             Target::ModRevision(expected) => number(|meta| meta.mod_revision).cmp(&expected),
             Target::Lease(expected) => number(|meta| meta.lease).cmp(&expected),
+            Target::SignedLease(expected) => number(|meta| meta.lease).cast_signed().cmp(&expected),
             Target::Value(expected) => match found {
                 Some((_, value)) => value.cmp(expected),
                 None => return false,

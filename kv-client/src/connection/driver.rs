@@ -202,12 +202,16 @@ impl Driver {
         }
     }
 
-    fn encode(&mut self, Call { user, body, tail, caller }: Call, now: Instant) {
+    fn encode(&mut self, Call { body, tail, caller }: Call, now: Instant) {
         if caller.has_expired(now, self.traffic()) {
             return caller.time_out(false);
         }
-        let request =
-            Request { id: self.next_id, deadline_ms: caller.timeouts.server_timeout_ms(now), user, body };
+        let request = Request {
+            id: self.next_id,
+            deadline_ms: caller.timeouts.server_timeout_ms(now),
+            user: None,
+            body,
+        };
         self.head.clear();
         self.head = postcard::to_extend(&request, mem::take(&mut self.head))
             .expect("serializing to memory cannot fail");

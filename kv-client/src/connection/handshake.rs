@@ -9,9 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::driver::Incoming;
 use super::{FRAME_LIMITS, LONG_REPLY_LIMITS};
 use crate::error::Problem;
-use crate::protocol::{
-    FORMAT_0_HELLO, HelloRefusal, PREAMBLE, ProtocolRange, ServerHello, Welcome, decode_head, encode_head,
-};
+use crate::protocol::{PREAMBLE, ServerHello, Welcome, decode_head, encode_head};
 use raft_net::connector::BoxStream;
 
 /// Sends the client's hello. Returns the node's hello and the bytes that were read after it.
@@ -48,12 +46,4 @@ pub(super) async fn exchange_hellos(
             return Err(Problem::Closed);
         }
     }
-}
-
-/// Detects a node that is too old for this client. Such a node closes the connection without an error message when it
-/// receives a hello in the current format. This function therefore sends a hello in the oldest format (format 0) on a
-/// fresh `stream`.
-pub(crate) async fn probe_old_node(mut stream: BoxStream) -> Option<HelloRefusal> {
-    let (Welcome { name, .. }, _) = exchange_hellos(&mut stream, &FORMAT_0_HELLO).await.ok()?;
-    Some(HelloRefusal::Protocol { name, client: ProtocolRange::OURS, node: ProtocolRange::FORMAT_0 })
 }

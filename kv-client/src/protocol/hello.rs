@@ -18,12 +18,12 @@ pub struct ProtocolRange {
 
 impl ProtocolRange {
     /// The versions that this binary supports. Version 2 lets a read reply exceed [`FRAME_LIMITS`](crate::FRAME_LIMITS),
-    /// so that any stored value fits.
-    pub const OURS: Self = Self { oldest: 1, newest: 2 };
+    /// so that any stored value fits. Version 3 adds the refusals for the limits of a role.
+    pub const OURS: Self = Self { oldest: 1, newest: 3 };
 
     /// The protocol of the oldest binaries, which use data format 0. They advertise protocol version 1, but their hello
     /// lacks the [`ClientHello::forward`] field and is incompatible, so they are treated as version 0.
-    pub(crate) const FORMAT_0: Self = Self { oldest: 0, newest: 0 };
+    const FORMAT_0: Self = Self { oldest: 0, newest: 0 };
 
     /// Returns the newest version that both ranges contain, or `None` if they have no common
     /// version.
@@ -86,8 +86,8 @@ impl ClientHello {
 /// The hello of [`ProtocolRange::FORMAT_0`]: the versions and a token.
 type Format0Hello = (ProtocolRange, Option<String>);
 
-/// A hello that only nodes of [`ProtocolRange::FORMAT_0`] accept.
-pub(crate) const FORMAT_0_HELLO: Format0Hello = (ProtocolRange { oldest: 1, newest: 1 }, None);
+/// The hello that clients of [`ProtocolRange::FORMAT_0`] send.
+const FORMAT_0_HELLO: Format0Hello = (ProtocolRange { oldest: 1, newest: 1 }, None);
 
 /// A node's response to [`ClientHello`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -196,6 +196,32 @@ pub enum Refusal {
     /// Permission was denied, or the requested change to users and roles is invalid.
     #[error("{0}")]
     Access(AccessError),
+    /// One of the user's roles has reached its limit of bytes. The write had no effect.
+    #[error(
+        "the role {role:?} stores {used} bytes, and its limit is {limit}: delete keys or leases, or have the limit \
+         raised"
+    )]
+    RoleFull {
+        /// The name of the role.
+        role: String,
+        /// What the role stores, in bytes.
+        used: u64,
+        /// The limit in bytes.
+        limit: u64,
+    },
+    /// One of the user's roles has exceeded its write rate. The write had no effect.
+    #[error(
+        "the role {role:?} has just written {used} bytes, and its limit is {limit} per second: write more slowly, or \
+         have the limit raised"
+    )]
+    RoleTooFast {
+        /// The name of the role.
+        role: String,
+        /// The bytes written that the rate has not made up for yet.
+        used: u64,
+        /// The limit in bytes per second.
+        limit: u64,
+    },
 }
 
 impl Refusal {
@@ -223,10 +249,10 @@ pub enum Reason {
     /// instead of serving them from an empty store.
     #[error("the node belongs to no cluster, so it has no state to read: ask a member (see kvctl status)")]
     NoCluster,
-    /// The node has not applied any entry since it restarted, so its state may be older than the state that
+    /// The node has not caught up since it restarted, so its state may be older than the state that
     /// it served before the restart.
     #[error(
-        "the node has not applied any log entry since it started, so its data may be stale: ask another node, or \
+        "the node has not caught up since it started, so its data may be stale: ask another node, or \
          try again when this node has a leader"
     )]
     NothingApplied,

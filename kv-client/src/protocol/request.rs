@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{MemberChange, WatchQuery};
-use crate::command::{AccessChange, Query, SessionTag, UserId};
+use crate::command::{AccessChange, Query, Secret, SessionTag, UserId};
 
 /// A client request. Ids must be unique among the requests in flight on a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -14,8 +14,7 @@ pub struct Request {
     /// with an error that states whether the request may still be applied. The value 0 means the default timeout of
     /// the node.
     pub deadline_ms: u32,
-    /// The user on whose behalf a node forwards the request, or `None` for the sender's own
-    /// request. The receiver ignores this field unless the sender is a node.
+    /// Always `None`. The field keeps its place in the encoding.
     pub user: Option<UserId>,
     /// The content of the request.
     pub body: Body,
@@ -86,6 +85,16 @@ pub enum Body {
     ChangeAccess(AccessChange),
     /// Requests the users and roles. A user without the role `root` sees only its own roles.
     Access,
+    /// Requests the [`RoleUsage`](crate::command::RoleUsage) of the roles that the user may see. The answer is
+    /// [`Answer::Access`](super::Answer::Access), with a list of them in the tail.
+    RoleUsage,
+    /// Changes the password of the user who sends the request. Needs cluster version 7.
+    ChangePassword {
+        /// The current password.
+        current: Secret,
+        /// The new password.
+        new: Secret,
+    },
 }
 
 impl Body {
@@ -100,6 +109,7 @@ impl Body {
                 | Self::ChangeMembers { .. }
                 | Self::MoveLeader { .. }
                 | Self::ChangeAccess(_)
+                | Self::ChangePassword { .. }
         )
     }
 }

@@ -8,15 +8,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::Durations;
-
-/// The prefix of a [`NodeStatus::note`] line about the continuous backup. Backup problems do not fail requests.
-#[doc(hidden)]
-pub const BACKUP_NOTE: &str = "the backup to";
-
-/// The prefix of a [`NodeStatus::note`] line for a warning, which does not make the node unhealthy.
-#[doc(hidden)]
-pub const WARNING_NOTE: &str = "warning: ";
+use super::{Durations, NodeProblem};
 
 /// The status of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +36,7 @@ pub struct NodeStatus {
     pub client_address: String,
     /// The time since the process started to serve requests, in milliseconds.
     pub uptime_ms: u64,
-    /// The node's problems and their remedies, one per line, most serious first. `None` if there are no problems.
+    /// The [`problems`](Self::problems) as text, one per line. `None` if there are none.
     pub note: Option<String>,
     /// The role of the node in its current term.
     pub role: Role,
@@ -68,14 +60,13 @@ pub struct NodeStatus {
     pub shared_settings: BTreeMap<String, String>,
     /// This node's view of the members of the cluster.
     pub members: Vec<MemberStatus>,
+    /// The node's problems, most serious first.
+    pub problems: Vec<NodeProblem>,
+    /// The `http` URLs that the node advertises to clients and peers.
+    pub plaintext_urls: Vec<String>,
 }
 
 impl NodeStatus {
-    /// The lines of [`note`](Self::note).
-    pub fn notes(&self) -> impl Iterator<Item = &str> {
-        self.note.iter().flat_map(|note| note.lines())
-    }
-
     /// Encodes the status as JSON.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {

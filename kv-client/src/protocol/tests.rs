@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 use crate::command::{
     AccessChange, AccessError, CommandError, Field, KeyMeta, KeyValue, KeyValues, MAX_KEY_BYTES, Order,
@@ -20,10 +22,10 @@ where
     assert_eq!(hex(&head), golden);
     assert_eq!(decode_head::<T>(&head).as_ref(), Ok(message));
     for length in 0..head.len() {
-        assert!(matches!(decode_head::<T>(&head[..length]), Err(HeadError::Undecodable { .. })), "{length}");
+        assert_matches!(decode_head::<T>(&head[..length]), Err(HeadError::Undecodable { .. }), "{length}");
     }
     head.push(0);
-    assert!(matches!(decode_head::<T>(&head), Err(HeadError::TrailingBytes { found: 1, .. })));
+    assert_matches!(decode_head::<T>(&head), Err(HeadError::TrailingBytes { found: 1, .. }));
 }
 
 fn name() -> String {
@@ -115,6 +117,7 @@ fn the_format_of_requests_has_not_changed() {
     let change = AccessChange::AddRole { name: "r".to_owned() };
     assert_golden(&request(Body::ChangeAccess(change)), "07f403000b070172");
     assert_golden(&request(Body::Access), "07f403000c");
+    assert_golden(&request(Body::RoleUsage), "07f403000d");
     let forwarded = Request { user: Some(UserId(5)), ..request(Body::Access) };
     assert_golden(&forwarded, "07f40301050c");
     assert_golden(&request(Body::Lease { lease: 9, after: b"k".to_vec() }), "07f403000909016b");
@@ -173,6 +176,8 @@ fn the_format_of_replies_has_not_changed() {
             "0107010101",
         ),
         (Err(Refusal::NoRoom), "010a"),
+        (Err(Refusal::RoleFull { role: name(), used: 3, limit: 2 }), "010d026e310302"),
+        (Err(Refusal::RoleTooFast { role: name(), used: 3, limit: 2 }), "010e026e310302"),
         (Err(Refusal::NotSupportedYet { needed: 3, found: 2 }), "010b0302"),
         (Err(Refusal::Access(AccessError::LoggedOut)), "010c01"),
     ];

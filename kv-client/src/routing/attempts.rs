@@ -9,7 +9,6 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 use super::search::Round;
-use crate::command::UserId;
 use crate::connection::deadline::Deadline;
 use crate::error::{Cause, Error, NodeError};
 use crate::protocol::Body;
@@ -25,8 +24,6 @@ pub(crate) struct Attempts {
     pub(crate) deadline: Deadline,
     /// The timeout of the next attempt.
     pub(crate) attempt_timeout: Duration,
-    /// The user on whose behalf a node forwards the request. `None` for the client's own requests.
-    pub(crate) user: Option<UserId>,
     /// The state of the search for a node that serves this call.
     pub(crate) round: Round,
     /// Whether retries must stop once an attempt may have been applied, as for a write without a session.
@@ -51,7 +48,6 @@ impl Attempts {
         Self {
             deadline,
             attempt_timeout,
-            user: None,
             round: Round::default(),
             at_most_once: false,
             is_read_only: false,

@@ -4,11 +4,12 @@
 //! connection, the client requests the members of the cluster and adds them to the list. The client also adds
 //! any leader to which a follower redirects it. Between these updates, the list can become outdated.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::{fmt, mem};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
@@ -268,7 +269,7 @@ impl Cluster {
     /// fails, the client repeats it on the next new connection.
     pub(crate) async fn discover(&self, connection: &Connection) {
         let timeouts = Timeouts::extensible(Deadline::after(self.options.attempt_timeout));
-        let result = connection.call(None, &Body::Members, &Bytes::new(), &timeouts).await;
+        let result = connection.call(&Body::Members, &Bytes::new(), &timeouts).await;
         if let Ok((Answer::Members(mut members), _)) = result.map(|response| response.value) {
             self.compare_endpoints(&members);
             members.retain(|member| !self.withholds_password_from(&member.client_address));
@@ -297,7 +298,7 @@ impl Cluster {
     }
 
     fn view(&self) -> MutexGuard<'_, View> {
-        self.view.lock().expect("no thread panics while it holds the lock")
+        self.view.lock()
     }
 }
 

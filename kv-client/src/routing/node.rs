@@ -1,15 +1,16 @@
 //! The connection to one node. The client opens the connection when a request needs it.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::cluster::Cluster;
 use super::leadership;
-use crate::connection::{Connection, probe_old_node};
+use crate::connection::Connection;
 use crate::error::{NodeError, Problem};
 use crate::protocol::{ClientHello, ProtocolRange};
 
@@ -78,7 +79,7 @@ impl Node {
     }
 
     fn unanswered_since(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.unanswered_since.lock().expect("no thread panics while it holds the lock")
+        self.unanswered_since.lock()
     }
 
     /// Returns the connection to the node, if one is open.
@@ -115,7 +116,7 @@ impl Node {
     }
 
     fn link(&self) -> MutexGuard<'_, Link> {
-        self.link.lock().expect("no thread panics while it holds the lock")
+        self.link.lock()
     }
 }
 
@@ -149,20 +150,11 @@ async fn connect(node: &Node, cluster: &Arc<Cluster>) -> DialResult {
         let credentials = options.credentials.clone();
         let forward = options.endpoints_only || node.is_relay;
         let hello = ClientHello { protocol: ProtocolRange::OURS, credentials, forward };
-        match Connection::open(stream, &hello, leadership::query_callback(cluster, forward)).await {
-            Err(Problem::Closed) => Err(diagnose_close(node, cluster).await),
-            opened => opened,
-        }
+        Connection::open(stream, &hello, leadership::query_callback(cluster, forward)).await
     };
     let connection = timeout(connect_timeout, open)
         .await
         .map_err(|_elapsed| Problem::ConnectTimeout(connect_timeout))??;
     cluster.check_cluster_id(node, connection.welcome())?;
     Ok(Arc::new(connection))
-}
-
-/// Diagnoses why a node closed the connection during the handshake.
-async fn diagnose_close(node: &Node, cluster: &Cluster) -> Problem {
-    let Ok(stream) = cluster.connector().connect(node.address()).await else { return Problem::Closed };
-    probe_old_node(stream).await.map_or(Problem::Closed, Problem::HelloRefused)
 }

@@ -12,14 +12,12 @@ pub use timeline::Timeline;
 const PROTOBUF_MAGIC: &[u8] = b"k8s\0";
 
 /// Whether an API server has encrypted this value.
-#[doc(hidden)]
 #[must_use]
 pub fn is_encrypted(value: &[u8]) -> bool {
     value.starts_with(b"k8s:enc:")
 }
 
 /// Whether this is a stored Kubernetes object, under any `--etcd-prefix`.
-#[doc(hidden)]
 #[must_use]
 pub fn is_object(key: &[u8], value: &[u8]) -> bool {
     value.starts_with(PROTOBUF_MAGIC)
@@ -28,7 +26,6 @@ pub fn is_object(key: &[u8], value: &[u8]) -> bool {
 }
 
 /// Whether this is a readable Kubernetes object whose deletion has begun.
-#[doc(hidden)]
 #[must_use]
 pub fn is_terminating(key: &[u8], value: &[u8]) -> bool {
     key.starts_with(b"/")
@@ -53,7 +50,6 @@ pub(super) fn is_churned(key: &[u8], value: &[u8]) -> bool {
 
 /// Like [`Step::between`], but marks the unused value of a step that deletes a Kubernetes object, so that
 /// [`is_object`] recognises the step.
-#[doc(hidden)]
 #[must_use]
 pub fn step_between(
     key: &[u8],

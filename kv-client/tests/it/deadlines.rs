@@ -1,6 +1,7 @@
 //! Tests the errors of calls that exceed their deadline. The error of a write states whether the write may have been
 //! applied.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use kv_client::protocol::{Body, Reason, Refusal};
@@ -44,7 +45,7 @@ async fn a_write_that_was_never_sent_is_not_applied() {
         node.reachability = Reachability::Down;
     }
     let error = fake.client(&["n0", "n1"]).put(b"k", b"v").await.unwrap_err();
-    assert!(matches!(error, Error::NotApplied(Cause::DeadlinePassed { .. })), "{error}");
+    assert_matches!(error, Error::NotApplied(Cause::DeadlinePassed { .. }));
     let text = error.to_string();
     let [n0, n1] = ["n0", "n1"]
         .map(|node| format!("not applied: no answer within 5s: {node}: cannot connect: connection refused"));
@@ -54,7 +55,7 @@ async fn a_write_that_was_never_sent_is_not_applied() {
 #[tokio::test(start_paused = true)]
 async fn a_write_that_was_sent_and_never_answered_has_an_unknown_outcome() {
     let (error, took) = failing_put(|_| Action::Ignore).await;
-    assert!(matches!(error, Error::Unknown(Cause::DeadlinePassed { .. })), "{error}");
+    assert_matches!(error, Error::Unknown(Cause::DeadlinePassed { .. }));
     assert_eq!(took, Duration::from_secs(5));
 }
 
@@ -85,7 +86,7 @@ async fn an_unknown_outcome_stays_unknown_after_later_refusals() {
         false => Action::Refuse(Refusal::NoLeader),
     })
     .await;
-    assert!(matches!(error, Error::Unknown(Cause::DeadlinePassed { .. })), "{error}");
+    assert_matches!(error, Error::Unknown(Cause::DeadlinePassed { .. }));
 }
 
 #[tokio::test(start_paused = true)]
@@ -93,7 +94,7 @@ async fn a_read_never_has_an_unknown_outcome() {
     let fake = Fake::three();
     fake.script(|_| Action::Ignore);
     let error = fake.client(&["n0"]).get(b"k").await.unwrap_err();
-    assert!(matches!(error, Error::NotApplied(Cause::DeadlinePassed { .. })), "{error}");
+    assert_matches!(error, Error::NotApplied(Cause::DeadlinePassed { .. }));
 }
 
 #[tokio::test(start_paused = true)]
@@ -101,7 +102,7 @@ async fn a_session_that_could_not_be_opened_leaves_the_write_not_applied() {
     let fake = Fake::three();
     fake.script(|_| Action::Ignore);
     let error = fake.client(&["n0"]).put(b"k", b"v").await.unwrap_err();
-    assert!(matches!(error, Error::NotApplied(Cause::DeadlinePassed { .. })), "{error}");
+    assert_matches!(error, Error::NotApplied(Cause::DeadlinePassed { .. }));
 }
 
 /// Returns a client whose send buffer is full, so that the client cannot send its next write. Also
@@ -124,7 +125,7 @@ async fn a_write_that_expired_before_it_was_sent_is_never_sent() {
     let fake = Fake::new(["n0"]);
     let (client, big) = stalled_client(&fake).await;
     let error = client.clone().with_deadline(Duration::from_secs(1)).put(b"k", b"late").await.unwrap_err();
-    assert!(matches!(error, Error::NotApplied(Cause::DeadlinePassed { .. })), "{error}");
+    assert_matches!(error, Error::NotApplied(Cause::DeadlinePassed { .. }));
     timeout(Duration::from_secs(1), client.put(b"k", b"dropped")).await.unwrap_err();
     fake.hang(false);
     big.await.unwrap().unwrap();
@@ -142,9 +143,9 @@ async fn unsent_writes_on_a_broken_connection_are_not_applied() {
     fake.state().nodes[0].reachability = Reachability::Down;
     fake.close_connections();
     let error = unsent.await.unwrap().unwrap_err();
-    assert!(matches!(error, Error::NotApplied(Cause::DeadlinePassed { .. })), "{error}");
+    assert_matches!(error, Error::NotApplied(Cause::DeadlinePassed { .. }));
     let error = big.await.unwrap().unwrap_err();
-    assert!(matches!(error, Error::Unknown(Cause::DeadlinePassed { .. })), "{error}");
+    assert_matches!(error, Error::Unknown(Cause::DeadlinePassed { .. }));
 }
 
 #[tokio::test(start_paused = true)]

@@ -370,6 +370,7 @@ impl State {
             Body::Read { consistency: Consistency::Serializable, query, .. } => Ok(self.store.read(query)),
             Body::Status => Ok((Answer::Status, self.status(seen.node).encode().into())),
             Body::Access => Ok((Answer::Access, encode_head(&self.access).into())),
+            Body::RoleUsage => Ok((Answer::Access, encode_head(&[(); 0][..].to_vec()).into())),
             Body::Members => Ok((Answer::Members(self.members()), Bytes::new())),
             Body::Write { tag } if is_leader => {
                 let window = tag.map_or(0, |tag| tag.sequence - tag.lowest_unacknowledged);
@@ -446,6 +447,14 @@ impl State {
             },
             members: members.into_iter().map(member).collect(),
             note: self.nodes[at].note.clone(),
+            problems: Vec::from_iter(self.nodes[at].note.iter().map(|note| {
+                kv_client::protocol::NodeProblem::new(
+                    "test",
+                    kv_client::protocol::Severity::Error,
+                    note,
+                    "troubleshooting.md",
+                )
+            })),
             ..NodeStatus::default()
         }
     }

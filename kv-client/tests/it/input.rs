@@ -15,8 +15,6 @@ fn encodings(text: &str) -> Vec<Vec<u8>> {
         windows.trim_end().into(),
         utf16(&with_bom, u16::to_le_bytes),
         utf16(&with_bom, u16::to_be_bytes),
-        utf16(&windows, u16::to_le_bytes),
-        utf16(text, u16::to_be_bytes),
         with_bom.into(),
     ]
 }
@@ -48,7 +46,8 @@ fn an_import_explains_an_unsupported_encoding_or_layout() {
     let bed = TestBed::new();
     for (file, reason) in [
         (&b"{\"key\":\"caf\xe9\",\"value\":\"\"}"[..], "line 1: the text is not UTF-8"),
-        (b"\n\n\xff\xfe{\0}\0", "partly UTF-16"),
+        (b"\n\n\xff\xfe{\0}\0", "line 3: the text is not UTF-8 (it may be Latin-1 or partly UTF-16)"),
+        (b"{\0}\0", "partly UTF-16"),
         (br#"[{"key":"a","value":"1"}]"#, "jq -c '.[]'"),
         (b"{\n  \"key\": \"a\",\n", "jq -c ."),
     ] {

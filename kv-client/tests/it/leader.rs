@@ -1,5 +1,6 @@
 //! Tests how a client finds the leader, also after a change of the leader.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use kv_client::protocol::{Answer, HelloRefusal, Leader, Reason, Refusal};
@@ -104,7 +105,7 @@ async fn nodes_that_name_each_other_as_leader_get_few_requests() {
         Action::Refuse(Refusal::NotLeader { leader: Some(leader) })
     });
     let error = fake.client(&["n0"]).get(b"k").await.unwrap_err();
-    assert!(matches!(error, Error::NotApplied(Cause::DeadlinePassed { .. })), "{error}");
+    assert_matches!(error, Error::NotApplied(Cause::DeadlinePassed { .. }));
     let requests = contacted_nodes(&fake).len();
     assert!((150..=330).contains(&requests), "{requests} requests in 5 s");
 }
@@ -203,13 +204,13 @@ async fn an_answer_of_the_wrong_kind_ends_the_call() {
     let client = fake.client(&["n0"]);
     let error = client.get(b"k").await.unwrap_err();
     let Error::NotApplied(Cause::Refused(refused)) = &error else { panic!("{error}") };
-    assert!(matches!(refused.problem, Problem::Unexpected { expected: "value" }));
+    assert_matches!(refused.problem, Problem::Unexpected { expected: "value" });
     fake.script(|seen| match seen.is_tagged() {
         true => Action::Respond(Answer::Members(Vec::new())),
         false => Action::Serve,
     });
     let error = client.put(b"k", b"v").await.unwrap_err();
-    assert!(matches!(error, Error::Unknown(Cause::Refused(_))), "{error}");
+    assert_matches!(error, Error::Unknown(Cause::Refused(_)));
 }
 
 #[tokio::test(start_paused = true)]

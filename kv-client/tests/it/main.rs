@@ -4,7 +4,6 @@
 
 mod access;
 mod arguments;
-mod compat;
 mod deadlines;
 mod failover;
 mod fake;

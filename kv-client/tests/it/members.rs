@@ -1,5 +1,6 @@
 //! Tests membership changes and leadership transfers that are refused, or whose response is lost.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use kv_client::protocol::{
@@ -50,7 +51,7 @@ async fn a_lost_response_stays_unknown_if_a_change_is_not_in_effect() {
         let fake = Fake::three();
         script_changes(&fake, [Action::ServeAndClose, refuse_change(ChangeRefusal::UnknownMember { id: 3 })]);
         let result = fake.client(&["n0"]).change_members(changes, false).await;
-        assert!(matches!(result, Err(Error::Unknown(_))), "{result:?}");
+        assert_matches!(result, Err(Error::Unknown(_)));
     }
 }
 
@@ -105,7 +106,7 @@ async fn a_learner_that_became_a_voter_before_the_next_attempt_counts_as_added()
     assert_eq!(fake.client(&["n0"]).change_members(put(), false).await.unwrap(), None);
     script_changes(&fake, [votes_already()]);
     let error = fake.client(&["n0"]).change_members(put(), false).await.unwrap_err();
-    assert!(matches!(error, Error::NotApplied(_)), "{error}");
+    assert_matches!(error, Error::NotApplied(_));
 }
 
 #[tokio::test(start_paused = true)]
@@ -134,7 +135,7 @@ async fn a_transfer_is_repeated_only_if_it_names_the_successor() {
     let fake = Fake::three();
     script_changes(&fake, [Action::Close, Action::Respond(Answer::LeaderMoved { to: 2 })]);
     let error = fake.client(&["n0"]).move_leader(None).await.unwrap_err();
-    assert!(matches!(error, Error::Unknown(_)), "{error}");
+    assert_matches!(error, Error::Unknown(_));
     let already_leader = Refusal::LeaderNotMoved(MoveRefusal::LeadsAlready { id: 2 });
     script_changes(&fake, [Action::Close, Action::Refuse(already_leader)]);
     assert_eq!(fake.client(&["n0"]).move_leader(Some(2)).await.unwrap(), 2);

@@ -1,5 +1,6 @@
 //! Tests reads, scans, the status of nodes, and the list of members.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use kv_client::command::RangeQuery;
@@ -136,7 +137,7 @@ async fn a_linearizable_read_of_a_future_revision_fails_at_once() {
     let client = fake.client(&["n0"]);
     fake.script(|_| Action::Refuse(Refusal::RevisionNotReached { wanted: 9, found: 8 }));
     let error = client.get(b"k").await.unwrap_err();
-    assert!(matches!(&error, Error::NotApplied(Cause::Refused(_))), "{error}");
+    assert_matches!(&error, Error::NotApplied(Cause::Refused(_)));
     assert_eq!(fake.seen().len(), 1);
 }
 

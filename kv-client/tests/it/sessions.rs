@@ -1,5 +1,6 @@
 //! Tests sessions. With a session, each write is applied exactly once.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use kv_client::command::SessionTag;
@@ -133,7 +134,7 @@ async fn concurrent_first_writes_share_one_session_and_close_ends_it() {
     client.close().await.unwrap();
     assert_eq!(fake.state().store.sessions.len(), 0);
     let error = client.put(b"k", b"v").await.unwrap_err();
-    assert!(matches!(error, Error::NotApplied(Cause::Closed)), "{error}");
+    assert_matches!(error, Error::NotApplied(Cause::Closed));
     client.get(b"k").await.unwrap();
     client.close().await.unwrap();
 }
@@ -164,7 +165,7 @@ async fn a_session_that_was_not_closed_in_time_can_be_closed_later() {
     fake.script(|_| Action::Ignore);
     client.close().await.unwrap_err();
     assert_eq!(fake.state().store.sessions.len(), 1);
-    assert!(matches!(client.increment(b"n", 1).await, Err(Error::NotApplied(Cause::Closed))));
+    assert_matches!(client.increment(b"n", 1).await, Err(Error::NotApplied(Cause::Closed)));
     fake.script(|_| Action::Serve);
     client.close().await.unwrap();
     assert!(fake.state().store.sessions.is_empty());
@@ -202,7 +203,7 @@ async fn a_write_that_lost_its_session_after_a_copy_was_sent_has_an_unknown_outc
     let client = client_without_session(&fake).await;
     fake.script(on_first_write(Action::Close));
     let error = client.increment(b"n", 1).await.unwrap_err();
-    assert!(matches!(error, Error::Unknown(Cause::SessionLost { session: 2 })), "{error}");
+    assert_matches!(error, Error::Unknown(Cause::SessionLost { session: 2 }));
     assert_eq!(client.increment(b"n", 1).await.unwrap().value, 2, "in a new session");
 }
 
@@ -238,7 +239,7 @@ async fn a_request_above_a_limit_is_not_sent() {
         client.put(b"k", &vec![0; (3 << 19) + 1]).await.unwrap_err(),
         client.get(b"").await.unwrap_err(),
     ] {
-        assert!(matches!(error, Error::NotApplied(Cause::Invalid(_))), "{error}");
+        assert_matches!(error, Error::NotApplied(Cause::Invalid(_)));
     }
     assert!(fake.seen().is_empty());
 }

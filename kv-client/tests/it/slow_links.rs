@@ -1,5 +1,6 @@
 //! Tests that a slow transfer or a slow commit is not repeated, and that it does not hide a failed node.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use kv_client::protocol::{Body, Consistency, Reason, Refusal};
@@ -104,7 +105,7 @@ async fn only_a_bulk_transfer_outlasts_the_deadline() {
     let client = slow_link_client(&fake, &ALL, Options::default());
     let began = Instant::now();
     let error = client.put("k", large_value()).await.unwrap_err();
-    assert!(matches!(error, Error::Unknown(Cause::DeadlinePassed { .. })), "{error}");
+    assert_matches!(error, Error::Unknown(Cause::DeadlinePassed { .. }));
     assert_eq!(began.elapsed(), Duration::from_secs(5));
 
     let client = client.for_bulk_transfer();

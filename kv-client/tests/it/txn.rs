@@ -63,7 +63,7 @@ fn only_an_option_without_an_effect_gets_a_warning() {
         ("--output json", "elect a b -o json", "elect a -o json"),
         ("--wait", "member add a --peer p --client c --learner --wait 5s", "member promote a --wait 5s"),
         ("--window", "import --from-etcd e --window 1", "import f --window 1"),
-        ("--output json", "-o json doctor", "-o table doctor"),
+        ("--output json", "-o json snapshot save f", "-o json doctor"),
         ("--output table", "export -o table", "export -o json"),
     ] {
         let warned = stderr(unused);

@@ -10,6 +10,7 @@ mod restores;
 mod revisions;
 mod watches;
 
+use std::assert_matches;
 use std::time::Duration;
 
 use kv_client::command::{Command, Operation, Outcome as Executed, Put, Transaction, TransactionResult};
@@ -54,7 +55,7 @@ impl Run {
         let mut command = Vec::new();
         parsed.encode(&mut command).unwrap();
         let (executed, outcome) = self.execute(&parsed);
-        assert!(matches!(executed, Executed::Ran { .. }), "{transaction:?}: {executed:?}");
+        assert_matches!(executed, Executed::Ran { .. }, "{transaction:?}: {executed:?}");
         let began = Duration::from_secs(2 * self.record.calls.len() as u64);
         self.record.calls.push(Call {
             caller: 0,

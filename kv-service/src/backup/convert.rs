@@ -7,7 +7,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use kv_client::command::{PasswordHash, ROOT, Secret};
-use kv_client::escape::printable;
+use kv_client::internal::escape::printable;
 use raft_core::state_machine::StateMachine;
 
 use super::{Backup, BackupError, etcd};
@@ -181,6 +181,12 @@ pub(crate) fn lost_passwords(backup: &Backup, has_root_password: bool) -> Vec<St
     users.filter(|name| !has_root_password || *name != ROOT).map(str::to_owned).collect()
 }
 
+/// Names the roles that have limits, which etcd lacks.
+pub(crate) fn lost_limits(backup: &Backup) -> Option<String> {
+    let roles = Vec::from_iter(backup.store.access().limits().keys().map(|role| printable(role)));
+    (!roles.is_empty()).then(|| format!("the limits of the roles {}", roles.join(", ")))
+}
+
 /// Explains how to restore a snapshot of `length` bytes in etcd, and what is lost in the conversion.
 fn restore_instructions(backup: &Backup, length: u64, has_root_password: bool) -> String {
     let quota = etcd_quota(length);
@@ -196,6 +202,7 @@ fn restore_instructions(backup: &Backup, length: u64, has_root_password: bool) -
         let users = users.join(", ");
         text += &format!("\n  the passwords of {}: set new ones with etcdctl user passwd", printable(&users));
     }
+    text.extend(lost_limits(backup).map(|limits| format!("\n  {limits}")));
     let revision = backup.store.stats().revision;
     if let Some(used) =
         backup.origin.as_ref().map(|origin| origin.floor.highest_used).filter(|used| *used > revision)

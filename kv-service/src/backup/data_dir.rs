@@ -243,6 +243,8 @@ pub(super) fn unusable(dir: &Path, problem: impl Display, advice: &str) -> Backu
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use kv_client::command::{Command, Operation, Transaction};
     use raft_core::configuration::{Member, MemberRole};
     use raft_core::storage::Write;
@@ -285,7 +287,7 @@ mod tests {
     fn outdated_metadata_fails_only_the_verification() {
         let dir = directory(3);
         read(dir.path()).unwrap();
-        assert!(matches!(verify(dir.path()), Err(BackupError::Damaged { .. })));
+        assert_matches!(verify(dir.path()), Err(BackupError::Damaged { .. }));
     }
 
     #[test]

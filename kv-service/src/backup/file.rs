@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use kv_client::escape::printable;
+use kv_client::internal::escape::printable;
 
 use super::etcd::directory::EtcdDirectory;
 use super::etcd::read as etcd;
@@ -80,7 +80,7 @@ impl Backup {
         Self::load_or_estimate_memory(path, false, None)
     }
 
-    /// Like [`read`](Self::read), but does not load history that a [restore](super::restore_with) with these options
+    /// Like [`read`](Self::read), but does not load history that a [restore](super::restore()) with these options
     /// would drop. If `verify_hash` is false, the hash is ignored as in [`read_without_hash`](Self::read_without_hash).
     ///
     /// # Errors
@@ -203,7 +203,7 @@ pub(super) fn read_error(path: &Path, length: u64, error: ReadError) -> BackupEr
         ReadError::Length => BackupError::Length { path, found: length },
         ReadError::Corrupt(reason) => BackupError::Damaged { path, reason },
         ReadError::Newer(format) => {
-            BackupError::Newer { path, found: format.into(), newest: format::COMPRESSED_FORMAT.into() }
+            BackupError::Newer { path, found: format.into(), newest: crate::store::SNAPSHOT_FORMAT.into() }
         }
     }
 }
@@ -243,6 +243,7 @@ impl fmt::Display for Backup {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::fs;
 
     use raft_core::state_machine::StateMachine;
@@ -279,7 +280,7 @@ mod tests {
         bytes[1] = 9;
         bytes.extend(Sha256::digest(&bytes));
         let error = read(&bytes).unwrap_err();
-        assert!(matches!(error, BackupError::Newer { found: 9, .. }), "{error}");
+        assert_matches!(error, BackupError::Newer { found: 9, .. });
         assert!(error.to_string().ends_with("upgrade this binary"), "{error}");
     }
 
@@ -289,12 +290,10 @@ mod tests {
         for at in 0..bytes.len() {
             let mut changed = bytes.clone();
             changed[at] ^= 1;
-            assert!(matches!(read(&changed), Err(BackupError::Damaged { .. })), "byte {at}");
+            assert_matches!(read(&changed), Err(BackupError::Damaged { .. }), "byte {at}");
         }
         let truncated = &bytes[..bytes.len() - 1];
-        assert!(
-            matches!(read(truncated), Err(BackupError::Length { found, .. }) if found == truncated.len() as u64)
-        );
-        assert!(matches!(read(&bytes[512..]), Err(BackupError::Damaged { .. })));
+        assert_matches!(read(truncated), Err(BackupError::Length { found, .. }) if found == truncated.len() as u64);
+        assert_matches!(read(&bytes[512..]), Err(BackupError::Damaged { .. }));
     }
 }

@@ -30,9 +30,8 @@ pub(crate) const BLOCK_BYTES: u64 = 512;
 
 pub(crate) const HASH_BYTES: u64 = 32;
 
-/// The newest format of a backup file. The lower numbers are snapshot formats.
+/// The format of a compressed backup. The other numbers are snapshot formats.
 pub(super) const COMPRESSED_FORMAT: u8 = 4;
-const _: () = assert!(SNAPSHOT_FORMAT < COMPRESSED_FORMAT, "the next snapshot format must skip that number");
 
 const COMPRESSED_MAGIC: [u8; 6] = [1, COMPRESSED_FORMAT, b'z', b's', b't', b'd'];
 
@@ -81,12 +80,14 @@ pub(crate) struct Fingerprint {
 /// # Errors
 /// Any I/O error from `out`.
 pub(crate) fn write(contents: &Contents, out: impl Write) -> io::Result<()> {
-    write_fingerprinted(contents, out).map(drop)
+    write_file(out, |out| contents.state.write_to(out))
 }
 
 /// Like [`write()`], for a backup that will be [read back](check_read_back).
 pub(super) fn write_fingerprinted(contents: &Contents, out: impl Write) -> io::Result<Fingerprint> {
-    write_file(out, |out| contents.state.write_to(out))
+    let mut file = Hashing::new(out, Xxh3::new());
+    write(contents, &mut file)?;
+    Ok(file.fingerprint())
 }
 
 /// Compresses the backup of `length` bytes that `backup` writes.
@@ -95,26 +96,24 @@ pub(super) fn write_compressed(
     length: u64,
     backup: impl FnOnce(&mut dyn Write) -> io::Result<()>,
 ) -> io::Result<Fingerprint> {
-    write_file(out, |out| {
+    let mut file = Hashing::new(out, Xxh3::new());
+    write_file(&mut file, |out| {
         out.write_all(&COMPRESSED_MAGIC)?;
         out.write_all(&length.to_le_bytes())?;
         compress(out, length, backup)
-    })
+    })?;
+    Ok(file.fingerprint())
 }
 
 /// Adds the padding and the hash to what `state` writes.
-fn write_file(
-    out: impl Write,
-    state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
-) -> io::Result<Fingerprint> {
-    let mut out = Hashing::new(Hashing::new(out, Xxh3::new()), Context::new(&SHA256));
+fn write_file(out: impl Write, state: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
+    let mut out = Hashing::new(out, Context::new(&SHA256));
     state(&mut out)?;
     out.write_all(&vec![0; (out.bytes.next_multiple_of(BLOCK_BYTES) - out.bytes) as usize])?;
     let Hashing { inner: mut file, hash, .. } = out;
     file.flush()?;
     file.write_all(hash.finish().as_ref())?;
-    file.flush()?;
-    Ok(file.fingerprint())
+    file.flush()
 }
 
 #[derive(Debug)]
@@ -318,6 +317,8 @@ impl<R: Read, H: Hash> Read for Hashing<R, H> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use raft_core::state_machine::StateMachine;
 
     use super::*;
@@ -345,9 +346,9 @@ mod tests {
                 let mut corrupt = file.clone();
                 corrupt[at] ^= 1;
                 let checked = check_read_back(&corrupt[..], stored, written);
-                assert!(matches!(checked, Err(ReadError::Corrupt(_))), "{at}: {checked:?}");
+                assert_matches!(checked, Err(ReadError::Corrupt(_)), "{at}: {checked:?}");
                 let checked = check_read_back(&file[..at], stored, written);
-                assert!(matches!(checked, Err(ReadError::Io(_))), "{at}: {checked:?}");
+                assert_matches!(checked, Err(ReadError::Io(_)), "{at}: {checked:?}");
             }
         }
     }
@@ -357,7 +358,7 @@ mod tests {
         let (mut plain, written) = backup();
         plain[300] ^= 1;
         let (file, stored) = compressed(&plain);
-        assert!(matches!(check_read_back(&file[..], stored, written), Err(ReadError::Corrupt(_))));
+        assert_matches!(check_read_back(&file[..], stored, written), Err(ReadError::Corrupt(_)));
     }
 
     #[test]
@@ -365,7 +366,7 @@ mod tests {
         let zeros = [0; (BLOCK_BYTES + HASH_BYTES) as usize];
         let written = Fingerprint { bytes: zeros.len() as u64, hash: xxhash_rust::xxh3::xxh3_128(&zeros) };
         let (file, stored) = compressed(&zeros);
-        assert!(matches!(check(&file[..], stored.bytes), Err(ReadError::Corrupt(_))));
+        assert_matches!(check(&file[..], stored.bytes), Err(ReadError::Corrupt(_)));
         check_read_back(&file[..], stored, written).unwrap();
     }
 }

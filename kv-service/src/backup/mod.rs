@@ -22,18 +22,16 @@ use std::path::PathBuf;
 
 use raft_core::storage::StoreError;
 
-use crate::node::data_dir::FolderError;
+use crate::node::data_dir::DataDirError;
 
-pub use crate::config::undo::UndoArgs;
-#[doc(hidden)]
-pub use continuous::{ContinuousBackup, Findings, Listing};
+pub(crate) use crate::config::undo::UndoArgs;
+pub(crate) use continuous::{ContinuousBackup, Listing};
 pub use convert::{Conversion, convert};
 pub use file::Backup;
 pub use options::RestoreOptions;
-pub(crate) use restore::LONG_REVISION_ADVICE;
 #[cfg(all(test, tokio_unstable, feature = "slow-tests"))]
 pub(crate) use restore::restored_state;
-pub use restore::{NewNode, Restored, restore, restore_with};
+pub use restore::{NewNode, restore};
 pub(crate) use revision_floor::clock_behind_warning;
 
 /// Why a backup cannot be used.
@@ -117,7 +115,7 @@ pub enum BackupError {
     },
     /// The data directory cannot be used.
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    DataDir(#[from] DataDirError),
     /// The data directory cannot be written.
     #[error("data directory {}: cannot {doing}: {source}; empty the directory, and run the command again", path.display())]
     Write {

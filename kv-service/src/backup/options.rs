@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use crate::store::MAX_REVISION_OR_INDEX;
 
-/// The options of [`restore_with`](super::restore_with).
+/// The options of [`restore`](super::restore()).
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct RestoreOptions {
     /// The name and peer address of each member, including this node. All members must restore the same file with the
-    /// same options. If the list is not empty, restoring a kvd backup preserves its revision numbers, as restoring an
-    /// etcd snapshot always does.
+    /// same options.
     pub initial_cluster: Vec<(String, String)>,
     /// Only nodes with the same token form a cluster.
     pub token: String,
@@ -24,13 +23,18 @@ pub struct RestoreOptions {
     pub nests: bool,
     /// Whether to discard the history, as if compacted at the newest revision.
     pub without_history: bool,
+    /// Whether a kvd backup keeps its revisions and history, as an etcd snapshot always does. Revisions and fencing tokens
+    /// then repeat, unless the old cluster took no write after the backup.
+    pub keep_revisions: bool,
+    /// Whether the data comes from a cluster that has just served on these machines, rather than from a backup.
+    pub(crate) is_takeover: bool,
 }
 
 impl RestoreOptions {
-    /// Whether the new cluster continues from the backup's revision plus any bump, as with `etcdutl`. Otherwise, its
-    /// first revision is derived from the clock.
+    /// Whether the new cluster continues from the backup's revision plus any bump, as with `etcdutl`. Otherwise, the restore
+    /// chooses a revision that the old cluster has not reached.
     pub(super) const fn keeps_revisions(&self, is_from_etcd: bool) -> bool {
-        is_from_etcd || !self.initial_cluster.is_empty() || self.bump_revision > 0
+        is_from_etcd || self.keep_revisions || self.bump_revision > 0
     }
 
     pub(super) const fn keeps_history(&self, is_from_etcd: bool) -> bool {

@@ -3,34 +3,26 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use kv_client::escape::{printable, shell_option};
+use kv_client::internal::escape::{printable, shell_option};
 use raft_core::configuration::{Member, MemberRole};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{ClusterId, EntryId, LogIndex, Term};
 use raft_log::LogOptions;
 
-use super::revision_floor::{RevisionFloor, clock_behind_warning};
+use super::revision_floor::clock_behind_warning;
 use super::{Backup, BackupError, RestoreOptions};
 use crate::INITIAL_CLUSTER_VERSION;
 use crate::membership::restored::{Seed, write_state};
 use crate::memory::Allowance;
-use crate::node::data_dir::DataDirectory;
 use crate::node::data_dir::populate::{PopulateError, populate, write_single_node_cluster};
+use crate::node::data_dir::{DataDirectory, FlagMarker};
 use crate::node::layout::{self, Contents};
 use crate::store::wall_clock::system_ms;
-use crate::store::{MIN_BUMP, Stats, Store, VERSION_5};
+use crate::store::{MIN_BUMP, Stats, Store, VERSION_5, revision_clock};
 use crate::tasks::retention::used_bytes;
 
 pub(super) const OLD_CLUSTER_WARNING: &str =
     "Make sure that no node of the old cluster is still running, or clients could still connect to it.";
-
-/// The smallest revision that Lua, which prints only 14 significant digits, cannot format exactly.
-pub(super) const LONG_REVISION: u64 = 10_u64.pow(14);
-
-/// Tells the operator how to stay below `LONG_REVISION`. The text omits `--mark-compacted`, because `kvd recover` does
-/// not need that flag; the restore commands append it.
-pub(crate) const LONG_REVISION_ADVICE: &str = "by default, the new revision has 16 digits, which Lua clients cannot format exactly. If you have Lua \
-     clients, choose a smaller revision jump, for example with --bump-revision 1000000000";
 
 /// The Raft term in which the restored cluster starts.
 const TERM: Term = Term(1);
@@ -50,7 +42,7 @@ pub struct NewNode {
 
 /// The new cluster. Its `Display` output contains instructions for the operator.
 #[derive(Clone, Debug)]
-pub struct Restored {
+pub(super) struct Restored {
     /// The only member.
     pub member: Member,
     /// The id of the new cluster.
@@ -59,43 +51,27 @@ pub struct Restored {
     pub stats: Stats,
 }
 
-/// Creates the data directory of `node`. The node is the only member of a new
-/// cluster, which starts with the state of the backup, at a later revision and without the history.
+/// Creates the data directory of `node`, a member of a new cluster that starts with the state of the backup. Returns
+/// instructions for the operator.
 ///
 /// # Errors
 /// [`BackupError`]: the node was not created. Remove any files that this call has left before you retry.
-pub fn restore(backup: Backup, node: &NewNode) -> Result<Restored, BackupError> {
-    let store = with_fresh_revision(backup);
-    reserve_memory(&store, &node.dir)?;
-    create(&node.dir, false, |_, staging| write(&store, node, staging))
-}
-
-/// Like [`restore`], with options. An etcd snapshot keeps its revisions and its history.
-/// Returns instructions for the operator.
-///
-/// # Errors
-/// See [`restore`].
-pub fn restore_with(
+pub fn restore(
     backup: Backup,
     node: &NewNode,
     options: &RestoreOptions,
 ) -> Result<impl fmt::Display + use<>, BackupError> {
-    let clock_warning =
-        min_clock_ms(&backup, options).and_then(|needed| clock_behind_warning(system_ms(), needed));
-    let clock_warning = clock_warning
-        .map(|text| format!("{text}. Correct the clock, remove the new directory, and restore again"));
+    let mut text = describe_source(&backup, options);
+    if options.keep_revisions && backup.origin.is_some() {
+        let reason = "--keep-revisions does not apply to a continuous backup: remove it".to_owned();
+        return Err(BackupError::Options { reason });
+    }
+    let has_fixed_bump = backup.origin.is_none()
+        && options.initial_cluster.len() > 1
+        && !options.keeps_revisions(backup.is_from_etcd);
     let options = &bump_past_used_revisions(&backup, options);
     let checked = options.check(&node.name, &node.peer_address, backup.store.stats().revision);
     checked.map_err(|reason| BackupError::Options { reason })?;
-    let mut text: String = backup
-        .warnings
-        .iter()
-        .chain(&clock_warning)
-        .map(|text| format!("warning: {}\n", printable(text)))
-        .collect();
-    if let Some(origin) = &backup.origin {
-        text += &format!("The restored data is {origin}.\n");
-    }
     let keeps_revisions = options.keeps_revisions(backup.is_from_etcd);
     // A backup with an older cluster version may come from an upgrade that can still be rolled back, so keep a layout
     // that the previous release can open.
@@ -111,10 +87,8 @@ pub fn restore_with(
              later revisions, watches will miss changes and fencing tokens will repeat. In that case, restore \
              again into an empty directory with --bump-revision 1000000000 --mark-compacted\n"
         );
-    } else if saved_revision < LONG_REVISION && revision >= LONG_REVISION {
-        text += &format!(
-            "warning: {LONG_REVISION_ADVICE} --mark-compacted (restore again, into an empty directory)\n"
-        );
+    } else if has_fixed_bump {
+        text += &note_on_fixed_bump(saved_revision);
     }
     let next_step = if options.initial_cluster.len() > 1 {
         let seed = Seed {
@@ -123,14 +97,14 @@ pub fn restore_with(
             peer_address: node.peer_address.clone(),
             join: options.initial_cluster.iter().map(|(_, address)| address.clone()).collect(),
         };
-        create(&node.dir, use_member_dir, |directory, staging| {
+        create(&node.dir, use_member_dir, options, |directory, staging| {
             write_state(&DataDirectory::lock(staging)?, &log_options(), applied_index, store.freeze())?;
             Ok(seed.write(directory)?)
         })?;
         "Restore the same file with the same options on every other member. The cluster forms once all of them are running."
     } else {
-        let restored = create(&node.dir, use_member_dir, |_, staging| write(&store, node, staging))?;
-        if !keeps_revisions {
+        let restored = create(&node.dir, use_member_dir, options, |_, staging| write(&store, node, staging))?;
+        if !keeps_revisions && options.initial_cluster.is_empty() {
             return Ok(text + &restored.to_string());
         }
         "This node is the only member of a new cluster. Start it with the same name and addresses."
@@ -144,23 +118,50 @@ pub fn restore_with(
     Ok(text)
 }
 
-/// Adjusts `bump_revision` so that the new cluster starts above every revision in the continuous backup. Applies only
-/// to a point-in-time restore with `etcdutl` flags.
-fn bump_past_used_revisions(backup: &Backup, options: &RestoreOptions) -> RestoreOptions {
-    let mut options = options.clone();
-    let floor = backup.origin.as_ref().map(|origin| origin.floor);
-    if let Some(RevisionFloor { highest_used: after, unique, .. }) =
-        floor.filter(|_| options.keeps_revisions(backup.is_from_etcd))
-    {
-        let first = match options.bump_revision {
-            // Round up so that all members choose the same revision, even if the backup grows between their restores.
-            0 if options.initial_cluster.len() > 1 => after.next_multiple_of(MIN_BUMP) + MIN_BUMP,
-            0 => unique,
-            bump => after.saturating_add(bump),
-        };
-        options.bump_revision = first - backup.store.stats().revision;
+/// The warnings about the backup and the clock, and the restore point of a continuous backup.
+fn describe_source(backup: &Backup, options: &RestoreOptions) -> String {
+    let clock_warning =
+        min_clock_ms(backup, options).and_then(|needed| clock_behind_warning(system_ms(), needed));
+    let clock_warning = clock_warning
+        .map(|text| format!("{text}. Correct the clock, remove the new directory, and restore again"));
+    let mut text: String = backup
+        .warnings
+        .iter()
+        .chain(&clock_warning)
+        .map(|text| format!("warning: {}\n", printable(text)))
+        .collect();
+    if let Some(origin) = &backup.origin {
+        text += &format!("The restored data is {origin}.\n");
     }
-    options
+    text
+}
+
+/// An earlier restore or recovery may have moved the lost cluster past the fixed bump. Names a bump that follows the clock.
+fn note_on_fixed_bump(saved_revision: u64) -> String {
+    let bump = revision_clock::first_revision(saved_revision, system_ms()) - saved_revision;
+    format!(
+        "note: if the cluster was restored or recovered after this file was saved, revisions will repeat. In that case, \
+         restore again on all members with --bump-revision {} --mark-compacted\n",
+        bump + revision_clock::FIXED_BUMP
+    )
+}
+
+/// Sets `bump_revision` where the clock cannot choose the first revision, or where the operator's bump must start from the
+/// highest revision of a continuous backup.
+fn bump_past_used_revisions(backup: &Backup, options: &RestoreOptions) -> RestoreOptions {
+    let saved = backup.store.stats().revision;
+    let highest_used = backup.origin.as_ref().map(|origin| origin.floor.highest_used);
+    let is_alone = options.initial_cluster.len() <= 1;
+    let bump_revision = match (highest_used, options.bump_revision) {
+        (_, 0) if is_alone || options.keeps_revisions(backup.is_from_etcd) => 0,
+        // All members must choose the same revision, so it cannot depend on the time.
+        (None, 0) => revision_clock::FIXED_BUMP,
+        // Round up, in case the backup grows between their restores.
+        (Some(highest), 0) => highest.next_multiple_of(MIN_BUMP) + MIN_BUMP - saved,
+        (Some(highest), bump) => highest.saturating_add(bump) - saved,
+        (None, bump) => bump,
+    };
+    RestoreOptions { bump_revision, ..options.clone() }
 }
 
 /// The earliest plausible current time, or `None` if the new revision does not depend on the clock.
@@ -169,7 +170,7 @@ fn min_clock_ms(backup: &Backup, options: &RestoreOptions) -> Option<u64> {
         _ if options.bump_revision > 0 || options.initial_cluster.len() > 1 => None,
         Some(origin) => Some(origin.floor.newest_ms),
         None if options.keeps_revisions(backup.is_from_etcd) => None,
-        None => Some(backup.store.stats().revision / 1000),
+        None => Some(revision_clock::earliest_ms(backup.store.stats().revision)),
     }
 }
 
@@ -188,7 +189,7 @@ fn prepare(mut backup: Backup, options: &RestoreOptions) -> Store {
     store
 }
 
-/// Returns the state that [`restore_with`] writes.
+/// Returns the state that [`restore`] writes.
 #[cfg(all(test, tokio_unstable, feature = "slow-tests"))]
 pub(crate) fn restored_state(backup: Backup, options: &RestoreOptions) -> Store {
     let options = bump_past_used_revisions(&backup, options);
@@ -218,6 +219,7 @@ pub(super) fn reserve_memory(store: &Store, dir: &Path) -> Result<(), BackupErro
 pub(super) fn create<T>(
     dir: &Path,
     use_member_dir: bool,
+    options: &RestoreOptions,
     write: impl FnOnce(&DataDirectory, &Path) -> Result<T, BackupError>,
 ) -> Result<T, BackupError> {
     let failed = |doing| move |source| BackupError::Write { doing, path: dir.to_owned(), source };
@@ -229,7 +231,10 @@ pub(super) fn create<T>(
         layout::create_nested(dir).map_err(failed("create the member directory"))?;
     }
     let data = layout::storage_dir(dir);
-    let restored = populate(&data, write)?;
+    let restored = populate(&data, |directory, staging| {
+        directory.set_marker(FlagMarker::RestorePending, !options.is_takeover)?;
+        write(directory, staging)
+    })?;
     if data != dir {
         layout::write_markers(dir).map_err(failed("complete the member directory"))?;
     }
@@ -261,7 +266,7 @@ pub(super) fn write(store: &Store, node: &NewNode, dir: &Path) -> Result<Restore
 impl From<PopulateError> for BackupError {
     fn from(error: PopulateError) -> Self {
         match error {
-            PopulateError::Folder(error) => error.into(),
+            PopulateError::DataDir(error) => error.into(),
             PopulateError::NotEmpty { path } => Self::NotEmpty { path },
             PopulateError::Write { doing, path, source } => Self::Write { doing, path, source },
             PopulateError::Store { path, reason } => Self::Store { path, reason },
@@ -286,7 +291,8 @@ impl fmt::Display for Restored {
              kvd run --name NAME --dir DIR --client HOST:PORT --peer HOST:PORT {join} --join-existing\n  \
              kvctl {endpoint} member add NAME --peer HOST:PORT --client HOST:PORT\n\n\
              If the nodes run as a service, start that instead of kvd run, after adding join-existing = true to each \
-             other node's config file. With TLS, the nodes and kvctl need their usual certificates.\n",
+             other node's config file. With TLS, the nodes and kvctl need their usual certificates. With the \
+             file from kvd init, start the other machines unchanged, and run kvctl member add HOST for each.\n",
             stats.keys, stats.revision
         )?;
         f.write_str(OLD_CLUSTER_WARNING)

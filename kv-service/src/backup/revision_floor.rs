@@ -1,9 +1,10 @@
 //! Chooses the first revision of a restored or recovered cluster, so that no revision is ever reused.
 
 use crate::config::time::Time;
+use crate::store::MIN_BUMP;
 use crate::store::journal::HistoryPoint;
+use crate::store::revision_clock::{self, MIN_PLAUSIBLE_TIME_MS};
 use crate::store::wall_clock::TOLERANCE_MS;
-use crate::store::{MIN_BUMP, MIN_PLAUSIBLE_TIME_MS};
 
 /// Warns if the clock is behind `min_ms`, because only the clock keeps the revisions of two restores distinct.
 pub(crate) fn clock_behind_warning(now_ms: u64, min_ms: u64) -> Option<String> {
@@ -30,22 +31,22 @@ pub(super) struct RevisionFloor {
 }
 
 impl RevisionFloor {
-    /// Computes `unique` as the current time in microseconds plus `max_lead`, the largest amount by which a restore
-    /// point's revision exceeds its timestamp in microseconds.
+    /// Computes `unique` as the [`revision_clock`] plus `max_lead`, the largest amount by which a restore point's revision
+    /// was ahead of that clock.
     ///
-    /// A cluster creates at most one revision per microsecond, so revisions never grow faster than the clock. `unique`
-    /// is therefore higher than any revision that was not backed up, and than any used after an earlier restore.
-    pub(super) fn new(restore_points: impl Iterator<Item = HistoryPoint>, now_ms: u64) -> Self {
-        let mut highest_used = 0;
+    /// Revisions never grow faster than the clock. `unique` is therefore higher than any revision that was not backed up,
+    /// and than any used after an earlier restore.
+    pub(super) fn new(restore_points: impl Iterator<Item = HistoryPoint> + Clone, now_ms: u64) -> Self {
+        let highest_used = restore_points.clone().map(|point| point.revision).max().unwrap_or(0);
+        let clock = |time_ms| revision_clock::read(highest_used, time_ms);
         let mut max_lead = 0;
         let mut newest_ms = 0;
         for HistoryPoint { revision, time_ms, .. } in restore_points {
-            highest_used = highest_used.max(revision);
-            max_lead = max_lead.max(revision.saturating_sub(time_ms * 1000));
+            max_lead = max_lead.max(revision.saturating_sub(clock(time_ms)));
             newest_ms = newest_ms.max(time_ms);
         }
         // Fall back to a fixed jump if the local clock is behind.
-        let unique = Some(now_ms * 1000 + max_lead).filter(|unique| *unique > highest_used);
+        let unique = Some(clock(now_ms) + max_lead).filter(|unique| *unique > highest_used);
         Self { highest_used, unique: unique.unwrap_or(highest_used + MIN_BUMP), newest_ms }
     }
 }
@@ -56,13 +57,14 @@ mod tests {
 
     #[test]
     fn each_restore_gets_a_new_revision_even_if_revisions_are_ahead_of_the_clock() {
+        let at = |time_ms| MIN_PLAUSIBLE_TIME_MS + time_ms;
         let points = [
-            HistoryPoint { index: 5, revision: 7, time_ms: 1000 },
-            HistoryPoint { index: 9, revision: 50_000_000, time_ms: 10_000 },
+            HistoryPoint { index: 5, revision: 7, time_ms: at(1000) },
+            HistoryPoint { index: 9, revision: 50_000_000, time_ms: at(10_000) },
         ];
-        let unique = |now_ms| RevisionFloor::new(points.into_iter(), now_ms).unique;
-        assert_eq!([5_000, 11_000, 12_000].map(unique), [1_050_000_000, 51_000_000, 52_000_000]);
-        assert_eq!(RevisionFloor::new(points.into_iter(), 0).newest_ms, 10_000);
+        let unique = |now_ms| RevisionFloor::new(points.into_iter(), at(now_ms)).unique;
+        assert_eq!([5_000, 11_000, 12_000].map(unique), [1_050_000_000, 50_100_000, 50_200_000]);
+        assert_eq!(RevisionFloor::new(points.into_iter(), 0).newest_ms, at(10_000));
     }
 
     #[test]

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf, absolute};
 use std::{fmt, io};
 
 use kv_client::command::Command;
-use kv_client::escape::{printable, shell_bytes};
+use kv_client::internal::escape::{printable, shell_bytes};
 use raft_core::block::{Block, EntryKind};
 use raft_core::configuration::{Configuration, Member};
 use raft_core::fs::StdFs;
@@ -20,22 +20,20 @@ use raft_snapshot::Flaw;
 use rustix::io::Errno;
 
 use super::data_dir::{ACCESS_HINT, corrupt, lock, newest_snapshot, stored_bytes, unusable};
-use super::restore::{
-    LONG_REVISION, LONG_REVISION_ADVICE, OLD_CLUSTER_WARNING, create, reserve_memory, write,
-};
+use super::restore::{OLD_CLUSTER_WARNING, create, reserve_memory, write};
 use super::{BackupError, NewNode, RestoreOptions, clock_behind_warning};
 use crate::INITIAL_CLUSTER_VERSION;
 use crate::memory::Allowance;
 use crate::node::data_dir::{LOG, SNAPSHOTS, SideFiles, SmallFile, recorded_formats};
 use crate::node::layout::{self, Contents};
 use crate::store::wall_clock::system_ms;
-use crate::store::{Access, Entry, MIN_BUMP, Store, VERSION_5};
+use crate::store::{Access, Entry, MIN_BUMP, Store, VERSION_5, revision_clock};
 
 /// Caps the report, since a failing disk can corrupt thousands of batches.
 const MAX_LISTED_PROBLEMS: usize = 10;
 
 /// What to do about the corrupt data directory `dir`. The text ends with a shell command. It replaces the
-/// libraries' advice, which `FolderError::without_advice` removes.
+/// libraries' advice, which `DataDirError::without_advice` removes.
 pub(crate) fn advice(dir: &Path) -> String {
     let data = layout::storage_dir(&resolved(dir));
     let root = layout::configured_dir(&data);
@@ -118,7 +116,7 @@ impl Salvaged {
 
     fn load(dir: &Path, allowance: &Allowance) -> Result<Self, BackupError> {
         let failed = |error: &dyn fmt::Display| unusable(dir, error, "nothing was salvaged");
-        let log = raft_log::salvage(&dir.join(LOG), StdFs).map_err(|error| failed(&error))?;
+        let log = raft_log::internal::salvage(&dir.join(LOG), StdFs).map_err(|error| failed(&error))?;
         let (mut store, snapshot, unusable_snapshots) = newest_snapshot(dir, allowance)?;
         let mut problems = Vec::new();
         for error in unusable_snapshots {
@@ -175,11 +173,8 @@ impl Salvaged {
         let mut revision = highest_revision.saturating_add(lost).saturating_add(margin);
         let mut warnings = Vec::new();
         if options.bump_revision == 0 {
-            revision = revision.max(system_ms() * 1000);
+            revision = revision.max(revision_clock::read(highest_revision, system_ms()));
             warnings.extend(clock_behind_warning(system_ms(), 0));
-            if highest_revision < LONG_REVISION && revision >= LONG_REVISION {
-                warnings.push(format!("{LONG_REVISION_ADVICE} --mark-compacted"));
-            }
         }
         let bump_revision = revision - report.kept_revision;
         RestoreOptions { bump_revision, ..RestoreOptions::default() }
@@ -189,7 +184,7 @@ impl Salvaged {
         store.start_new_cluster(INITIAL_CLUSTER_VERSION, Some(bump_revision));
         store.extend_leases(options.hold_leases);
         reserve_memory(&store, &node.dir)?;
-        let restored = create(&node.dir, use_member_dir, |_, staging| write(&store, node, staging))?;
+        let restored = create(&node.dir, use_member_dir, options, |_, staging| write(&store, node, staging))?;
         let warnings: String = warnings.iter().map(|warning| format!("warning: {warning}\n")).collect();
         Ok(format!(
             "{report}{warnings}\n{} is the only member of the new cluster {}.\n\n  \

@@ -16,8 +16,8 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc::{Permit, Sender};
 use tokio::time::timeout;
 
-use crate::backup::format::{self, Contents, Fingerprint};
-use crate::limits::{COPY_CHECK_INTERVAL, MIN_BACKUP_PART_BYTES};
+use crate::backup::format::Contents;
+use crate::limits::{BACKUP_CHUNK_BYTES, COPY_CHECK_INTERVAL};
 use crate::store::CopyGuard;
 
 /// Disk space that a spool must leave free for the next snapshot and the log, as a multiple of the backup size.
@@ -53,13 +53,14 @@ fn cancelled<E>(_receiver_is_gone: E) -> io::Error {
 }
 
 impl<'a> BackupSender<'a> {
-    /// Blocks until the reader has taken every chunk. Must run on a tokio blocking thread.
-    pub(crate) fn run(
+    /// Blocks until the reader has taken every chunk that `write` produces. Must run on a tokio blocking thread.
+    pub(crate) fn run<T>(
         contents: Contents,
         view: CopyGuard,
         dir: &'a Path,
         sender: Sender<Vec<u8>>,
-    ) -> io::Result<Fingerprint> {
+        write: impl FnOnce(&Contents, &mut Self) -> io::Result<T>,
+    ) -> io::Result<T> {
         let mut writer = Self {
             chunk: Vec::new(),
             sender,
@@ -69,7 +70,7 @@ impl<'a> BackupSender<'a> {
             spool: None,
             spooling_failed: false,
         };
-        let written = format::write_fingerprinted(&contents, &mut writer)?;
+        let written = write(&contents, &mut writer)?;
         let Self { sender, view, spool, .. } = writer;
         drop((contents, view));
         spool.map_or(Ok(()), |spool| spool.drain(|chunk| sender.blocking_send(chunk).map_err(cancelled)))?;
@@ -161,10 +162,11 @@ impl Spool {
 
 impl Write for BackupSender<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        // Split large values across chunks, because clients limit the message size.
-        let bytes = &bytes[..bytes.len().min(MIN_BACKUP_PART_BYTES)];
+        let free = BACKUP_CHUNK_BYTES - self.chunk.len();
+        let bytes = &bytes[..bytes.len().min(free)];
+        self.chunk.reserve_exact(free);
         self.chunk.extend_from_slice(bytes);
-        if self.chunk.len() >= MIN_BACKUP_PART_BYTES {
+        if self.chunk.len() == BACKUP_CHUNK_BYTES {
             self.send()?;
         }
         Ok(bytes.len())

@@ -1,5 +1,6 @@
 //! Writes backups in etcd's format, and reads them back.
 
+use std::assert_matches;
 use std::fs;
 
 use kv_client::command::{Command, Operation, ROOT, RangeQuery, Secret, Transaction};
@@ -114,10 +115,10 @@ fn corruption_is_detected_even_with_skip_hash_check() {
     for at in (0..bytes.len()).step_by(PAGE_BYTES).map(|page| page + 24) {
         let mut changed = bytes.clone();
         changed[at] ^= 1;
-        assert!(matches!(load(&changed, false), Err(BackupError::Damaged { .. })), "byte {at}");
+        assert_matches!(load(&changed, false), Err(BackupError::Damaged { .. }), "byte {at}");
     }
     for length in [3 * PAGE_BYTES, bytes.len() - 32, bytes.len() - 1] {
-        assert!(matches!(load(&bytes[..length], false), Err(BackupError::Length { .. })), "{length}");
+        assert_matches!(load(&bytes[..length], false), Err(BackupError::Length { .. }), "{length}");
     }
 }
 
@@ -127,7 +128,7 @@ fn a_backup_with_a_corrupt_marker_is_not_read_as_an_etcd_snapshot() {
     for at in (0..bytes.len() - 3).filter(|at| bytes[*at..].starts_with(b"kvd")) {
         let mut changed = bytes.clone();
         changed[at] ^= 1;
-        assert!(matches!(load(&changed, false), Err(BackupError::Damaged { .. })), "byte {at}");
+        assert_matches!(load(&changed, false), Err(BackupError::Damaged { .. }), "byte {at}");
     }
 }
 
@@ -142,7 +143,7 @@ fn a_changed_value_or_newer_format_is_detected_despite_a_valid_hash() {
         load(&bytes, true).unwrap_err()
     };
     assert!(changed(b"value").to_string().contains("state hash"));
-    assert!(matches!(changed(&snapshot(&store)[..30]), BackupError::Newer { found: 9, .. }));
+    assert_matches!(changed(&snapshot(&store)[..30]), BackupError::Newer { found: 9, .. });
 }
 
 #[test]
@@ -167,24 +168,23 @@ fn etcd_snapshots_convert_to_both_formats() {
 }
 
 #[test]
-fn a_restore_warns_if_revisions_may_repeat_or_have_16_digits() {
+fn a_restore_warns_only_if_it_keeps_the_revisions() {
     let bytes = backup_bytes(&with_keys(3, b"value"));
-    let warnings = |initial_cluster: &[&str], bump_revision| {
+    let warns = |initial_cluster: &[&str], bump_revision, keep_revisions| {
         let dir = tempfile::tempdir().unwrap();
         let [name, peer_address, client_address] = ["a", "a:1", "a:2"].map(str::to_owned);
         let initial_cluster =
             initial_cluster.iter().map(|name| ((*name).to_owned(), "a:1".to_owned())).collect();
         let node = NewNode { dir: dir.path().join("data"), name, peer_address, client_address };
-        let options = RestoreOptions { initial_cluster, bump_revision, ..RestoreOptions::default() };
-        let instructions = restore_with(load(&bytes, true).unwrap(), &node, &options).unwrap();
+        let options =
+            RestoreOptions { initial_cluster, bump_revision, keep_revisions, ..RestoreOptions::default() };
+        let instructions = restore(load(&bytes, true).unwrap(), &node, &options).unwrap();
         let text = format!("{instructions}");
         assert!(text.contains("no node of the old cluster"), "{text}");
-        [text.contains("fencing tokens will repeat"), text.contains("16 digits")]
+        text.contains("fencing tokens will repeat")
     };
-    assert_eq!(
-        [warnings(&["a"], 0), warnings(&[], 0), warnings(&["a"], 9)],
-        [[true, false], [false, true], [false, false]]
-    );
+    assert!(warns(&["a"], 0, true) && warns(&[], 0, true));
+    assert!(!warns(&["a"], 0, false) && !warns(&[], 0, false) && !warns(&["a"], 9, false));
 }
 
 #[test]

@@ -13,5 +13,5 @@ fn main() -> ExitCode {
     if mimalloc::option_get(mimalloc::sys::mi_option_arena_purge_min_size) == 0 {
         mimalloc::option_set(mimalloc::sys::mi_option_arena_purge_min_size, 64);
     }
-    kv_service::kvd_main()
+    kv_service::internal::kvd_main()
 }

@@ -1,10 +1,12 @@
-//! The `kvd` binary: runs the [`Action`] given on the command line and chooses the exit code.
+//! The `kvd` binary: runs the [`Command`] given on the command line and chooses the exit code.
 
+mod init;
 mod preflight;
 mod rollback;
 mod snapshot;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
+use std::ffi::OsString;
 use std::fmt::Display;
 use std::io::{self, BufWriter, ErrorKind, Write};
 use std::num::NonZero;
@@ -13,8 +15,8 @@ use std::process::ExitCode;
 use std::{env, fs};
 
 use clap::CommandFactory;
-use kv_client::escape::printable;
-use kv_client::input::text::first_line;
+use kv_client::internal::escape::printable;
+use kv_client::internal::input::text::first_line;
 use kv_client::manual;
 use raft_log::OpenError;
 use rustix::fs::Mode;
@@ -23,10 +25,11 @@ use tracing::Level;
 
 use crate::backup::{BackupError, salvage};
 use crate::config::{
-    Action, Cli, CommandLine, InspectCommand, LogFormat, NodeArgs, RecoverArgs, Sources, logging, usage_error,
+    Cli, Command, CommandLine, InspectCommand, LogFormat, NodeArgs, RecoverArgs, Sources, logging,
+    usage_error,
 };
 use crate::daemon::{self, CertificateFindings};
-use crate::node::data_dir::FolderError;
+use crate::node::data_dir::DataDirError;
 use crate::node::remedies::RemedyTexts;
 use crate::tools::inspect::{self, InspectError};
 use crate::tools::recover::{Outlook, Prospect, Survivor};
@@ -48,20 +51,19 @@ const EXIT_INCONCLUSIVE: u8 = 10;
 type Outcome = anyhow::Result<ExitCode>;
 
 /// The `main` function of `kvd`. It owns the process: it sets the panic hook and the umask, and may exit.
-#[must_use]
 pub fn kvd_main() -> ExitCode {
     exit_on_panic();
     let args: Vec<_> = env::args_os().collect();
-    let CommandLine { action, sources } = match CommandLine::parse(args.clone()) {
+    let CommandLine { command, sources } = match CommandLine::parse(args.clone()) {
         Ok(parsed) => parsed,
         Err(error) if error.use_stderr() && CommandLine::is_preflight(&args) => {
             return preflight::report_parse_error(&error);
         }
         Err(error) => error.exit(),
     };
-    execute(&action, &sources).unwrap_or_else(|error| {
-        let remedies = action.node().map_or(RemedyTexts::KVD, NodeArgs::remedy_texts);
-        print_error(&daemon::explain(&*error, remedies, action.intact_input()));
+    execute(&command, &sources).unwrap_or_else(|error| {
+        let remedies = command.node().map_or(RemedyTexts::KVD, NodeArgs::remedy_texts);
+        print_error(&daemon::explain(&*error, remedies, command.intact_input()));
         match error.downcast_ref() {
             Some(
                 BackupError::Damaged { .. } | BackupError::Length { .. } | BackupError::Incomplete { .. },
@@ -71,29 +73,44 @@ pub fn kvd_main() -> ExitCode {
     })
 }
 
-fn execute(action: &Action, sources: &Sources) -> Outcome {
+/// The command line of `kvd`, from which the tests generate the reference.
+#[must_use]
+pub fn command_line() -> clap::Command {
+    Cli::command()
+}
+
+/// What `kvd config` prints for the arguments `args`, which lets the tests fuzz config files without a process each.
+///
+/// # Errors
+/// The settings are invalid.
+pub fn effective_config(args: impl IntoIterator<Item = OsString>) -> Result<String, String> {
+    let CommandLine { command, sources } = CommandLine::parse(args).map_err(|error| error.to_string())?;
+    let node = command.node().ok_or("the subcommand takes no settings")?;
+    Ok(node.render_effective(&sources, Some(&node.resolve(&sources)?)))
+}
+
+fn execute(command: &Command, sources: &Sources) -> Outcome {
     // The node's files contain all values and the key that signs tokens, so only their owner may read them.
     let inherited_umask = umask(Mode::RWXG | Mode::RWXO);
-    if may_load_a_second_store(action) {
+    if may_load_a_second_store(command) {
         // Make the OOM killer choose this command over a node on the same host. Under Kubernetes, `memory.oom.group`
         // kills both anyway.
         _ = fs::write("/proc/self/oom_score_adj", "1000");
     }
-    match action {
-        Action::Run(node) => Ok(run(node, sources, inherited_umask)),
-        Action::ShowConfig(node) => show_config(node, sources),
-        Action::Preflight(node) => Ok(preflight::run(node, sources)),
-        Action::Inspect(command) => inspect(command),
-        Action::Verify { source, max_age } => snapshot::verify(source, *max_age),
-        Action::ListBackups { target, max_age } => snapshot::list(target, *max_age),
-        Action::Convert { source, args } => snapshot::convert(source, args),
-        Action::PlanUndo { target, restore_point: moment, args } => snapshot::plan_undo(target, moment, args),
-        Action::Restore { source, node, args } => snapshot::restore(source, node, args, sources),
-        Action::Recover { args, bump_revision, etcd_node } => {
-            recover(args, *bump_revision, etcd_node.as_deref(), sources)
+    match command {
+        Command::Init(args) => init::init(args),
+        Command::RotateCa(args) => init::rotate_ca(args),
+        Command::Run(node) => Ok(run(node, sources, inherited_umask)),
+        Command::Config(node) if node.is_preflight() => Ok(preflight::run(node, sources)),
+        Command::Config(node) => show_config(node, sources),
+        Command::Inspect(command) => inspect(command),
+        Command::Snapshot(command) => snapshot::execute(command, sources),
+        Command::Recover(args) => recover(args, sources),
+        Command::Rollback(command) => {
+            let (step, settings) = command.resolve().unwrap_or_else(|error| error.exit());
+            rollback::execute(&step, &settings)
         }
-        Action::Rollback { step, settings } => rollback::execute(step, settings),
-        Action::WriteManual { dir } => {
+        Command::Manual { dir } => {
             // Man pages should be readable by all users.
             umask(inherited_umask);
             manual::write(&Cli::command(), dir)?;
@@ -103,28 +120,44 @@ fn execute(action: &Action, sources: &Sources) -> Outcome {
 }
 
 /// Whether the command may load a store into memory while a node is running on the same host.
-const fn may_load_a_second_store(action: &Action) -> bool {
-    !matches!(
-        action,
-        Action::Run(_) | Action::ShowConfig(_) | Action::Recover { .. } | Action::WriteManual { .. }
-    )
+fn may_load_a_second_store(command: &Command) -> bool {
+    match command {
+        Command::Config(node) => node.is_preflight(),
+        Command::Init(_)
+        | Command::RotateCa(_)
+        | Command::Run(_)
+        | Command::Recover(_)
+        | Command::Manual { .. } => false,
+        Command::Inspect(_) | Command::Snapshot(_) | Command::Rollback(_) => true,
+    }
 }
 
 fn run(node: &NodeArgs, sources: &Sources, inherited_umask: Mode) -> ExitCode {
-    let log = node.logging();
-    let unusable_outputs = logging::write_to(log.outputs);
+    let settings = &node.settings;
+    // A log holds no values, and shippers often run as another user.
+    let private_umask = umask(inherited_umask);
+    let unusable_outputs = logging::write_to(&settings.log_to, settings.log_rotation);
+    umask(private_umask);
     let start_log = if sources.is_etcd() { logging::start_as_etcd } else { logging::start };
-    if let Err(error) = start_log(log.filter, log.format) {
+    if let Err(error) = start_log(&settings.log, settings.log_format) {
         exit_with_usage(&format!("--log: {error}"));
     }
     for warning in node.warnings(sources).into_iter().chain(unusable_outputs) {
-        if tracing::enabled!(target: LOG_TARGET, Level::WARN) || log.format == LogFormat::Json {
+        if tracing::enabled!(target: LOG_TARGET, Level::WARN) || settings.log_format == LogFormat::Json {
             tracing::warn!(target: LOG_TARGET, "{warning}");
         } else {
             warn(&warning);
         }
     }
-    let mut config = node.resolve(sources).unwrap_or_else(|error| exit_with_usage(&error));
+    let mut config = match node.resolve(sources) {
+        Ok(config) => config,
+        // A supervisor does not restart after a usage error, but this one may pass.
+        Err(error) if node.lacks_route() => {
+            print_error(&error);
+            return ExitCode::FAILURE;
+        }
+        Err(error) => exit_with_usage(&error),
+    };
     // As in etcd, the inherited umask determines who may connect to a Unix socket.
     let permitted = (Mode::RWXU | Mode::RWXG | Mode::RWXO).difference(inherited_umask);
     config.network.socket_mode = Some(permitted.bits() as _);
@@ -184,7 +217,7 @@ fn inspect(command: &InspectCommand) -> Outcome {
         // The reader of the output (`head`, for example) has exited, which is not an error.
         Err(InspectError::Output(error)) if error.kind() == ErrorKind::BrokenPipe => Ok(ExitCode::SUCCESS),
         Err(error) if error.is_damage() => {
-            _ = writeln!(io::stderr(), "error: {}", printable(&FolderError::without_advice(&error)));
+            _ = writeln!(io::stderr(), "error: {}", printable(&DataDirError::without_advice(&error)));
             Ok(report_corruption(dir))
         }
         Err(InspectError::Log(OpenError::NotInitialised { .. })) if salvage::has_snapshot(dir) => {
@@ -202,16 +235,13 @@ fn report_corruption(dir: &Path) -> ExitCode {
     EXIT_CORRUPT.into()
 }
 
-fn recover(
-    args: &RecoverArgs,
-    bump_revision: Option<u64>,
-    etcd_node: Option<&NodeArgs>,
-    sources: &Sources,
-) -> Outcome {
-    let etcd_config =
-        etcd_node.map(|node| node.resolve(sources).unwrap_or_else(|error| exit_with_usage(&error)));
-    let mut survivor = Survivor::examine(&args.folder.dir)?;
-    if let Some(count) = bump_revision.and_then(NonZero::new) {
+fn recover(args: &RecoverArgs, sources: &Sources) -> Outcome {
+    let etcd_config = args
+        .etcd_node
+        .as_ref()
+        .map(|node| node.resolve(sources).unwrap_or_else(|error| exit_with_usage(&error)));
+    let mut survivor = Survivor::examine(&args.dir)?;
+    if let Some(count) = args.bump_revision.and_then(NonZero::new) {
         survivor.bump_revision(count);
     }
     let mut out = io::stdout();
@@ -219,7 +249,7 @@ fn recover(
     if !args.others_are_lost {
         match &etcd_config {
             Some(config) => survivor.query_peers_over(&config.network)?,
-            None => survivor.ask_others(args.tls.encryption()?.as_ref())?,
+            None => survivor.ask_others(&args.tls)?,
         }
     }
     if !args.yes && !confirm(&mut out)? {

@@ -4,8 +4,8 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use kv_client::command::{ROOT, Secret};
-use kv_client::escape::printable;
-use kv_client::input::password;
+use kv_client::internal::escape::printable;
+use kv_client::internal::input::password;
 
 use super::{Outcome, progress, warn};
 use crate::config::{RollbackConfig, RollbackStep};

@@ -1,22 +1,62 @@
 //! The subcommands of `kvd snapshot`.
 
 use std::io::{self, BufWriter, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use kv_client::command::ROOT;
-use kv_client::input::password;
+use kv_client::internal::input::password;
 
 use super::{EXIT_CORRUPT, EXIT_INCONCLUSIVE, EXIT_TOO_OLD, Outcome, exit_with_usage, progress, warn};
 use crate::backup::salvage::Salvaged;
 use crate::backup::{self, Backup, ContinuousBackup, Conversion, Listing, NewNode, RestoreOptions, UndoArgs};
 use crate::config::{
-    BackupFormat, BackupSource, ConfigError, ConvertArgs, MomentArgs, NodeArgs, RestoreArgs, Sources,
+    BackupFormat, ConfigError, ConvertArgs, NodeArgs, RestoreArgs, RestorePointArgs, SnapshotCommand,
+    Sources, VerifyArgs,
 };
 
-pub(super) fn verify(source: &BackupSource, max_age: Option<Duration>) -> Outcome {
+/// The backup that a subcommand reads.
+struct BackupSource {
+    /// A file, a continuous backup target or a data directory.
+    path: PathBuf,
+    restore_point: RestorePointArgs,
+    verify_hash: bool,
+}
+
+impl BackupSource {
+    fn new(path: &Path, verify: &VerifyArgs, point: &RestorePointArgs) -> Self {
+        Self { path: path.to_owned(), restore_point: point.clone(), verify_hash: !verify.skip_hash_check }
+    }
+
+    const fn has_restore_point(&self) -> bool {
+        self.restore_point.to_revision.is_some() || self.restore_point.to_time.is_some()
+    }
+}
+
+pub(super) fn execute(command: &SnapshotCommand, sources: &Sources) -> Outcome {
+    match command {
+        SnapshotCommand::Verify { file, verify: flags, point, age } => {
+            verify(&BackupSource::new(file, flags, point), age.max_age)
+        }
+        SnapshotCommand::List { target, age } => list(target, age.max_age),
+        SnapshotCommand::Convert { source, args, verify, point } => {
+            convert(&BackupSource::new(source, verify, point), args)
+        }
+        SnapshotCommand::PlanUndo { target, args, point } => plan_undo(target, point, args),
+        SnapshotCommand::History { target, keys, args } => {
+            let audit = require_target(target)?.audit(keys, args, &progress)?;
+            writeln!(io::stdout(), "{}", serde_json::to_string(&audit)?)?;
+            Ok(ExitCode::SUCCESS)
+        }
+        SnapshotCommand::Restore { file, node, args } => {
+            restore(&BackupSource::new(file, &args.verify, &args.moment), node, args, sources)
+        }
+    }
+}
+
+fn verify(source: &BackupSource, max_age: Option<Duration>) -> Outcome {
     if max_age.is_some() {
         if source.has_restore_point() {
             exit_with_usage(
@@ -36,11 +76,11 @@ pub(super) fn verify(source: &BackupSource, max_age: Option<Duration>) -> Outcom
     Ok(ExitCode::SUCCESS)
 }
 
-pub(super) fn list(target: &Path, max_age: Option<Duration>) -> Outcome {
+fn list(target: &Path, max_age: Option<Duration>) -> Outcome {
     report(&require_target(target)?, Listing::Names, max_age)
 }
 
-pub(super) fn plan_undo(target: &Path, restore_point: &MomentArgs, args: &UndoArgs) -> Outcome {
+fn plan_undo(target: &Path, restore_point: &RestorePointArgs, args: &UndoArgs) -> Outcome {
     require_target(target)?.plan_undo(
         restore_point,
         args,
@@ -50,7 +90,7 @@ pub(super) fn plan_undo(target: &Path, restore_point: &MomentArgs, args: &UndoAr
     Ok(ExitCode::SUCCESS)
 }
 
-pub(super) fn convert(source: &BackupSource, args: &ConvertArgs) -> Outcome {
+fn convert(source: &BackupSource, args: &ConvertArgs) -> Outcome {
     let backup = match open_source(source)? {
         Some(target) => target.read_for(&source.restore_point, &RestoreOptions::default(), &progress)?,
         None if source.verify_hash => Backup::read(&source.path)?,
@@ -74,15 +114,16 @@ pub(super) fn convert(source: &BackupSource, args: &ConvertArgs) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-pub(super) fn restore(
-    source: &BackupSource,
-    node: &NodeArgs,
-    args: &RestoreArgs,
-    sources: &Sources,
-) -> Outcome {
+fn restore(source: &BackupSource, node: &NodeArgs, args: &RestoreArgs, sources: &Sources) -> Outcome {
     // Validate the settings first, because reading a large backup is slow.
     for warning in node.warnings(sources).into_iter().chain(args.warnings()) {
         warn(&warning);
+    }
+    if node.is_unlisted() {
+        exit_with_usage(
+            "this machine is not among --machines, so those would create an empty cluster beside the restored one: \
+             restore on a listed machine, or add this one to the list on all machines",
+        );
     }
     let options = RestoreOptions {
         initial_cluster: args.members.clone(),
@@ -91,6 +132,8 @@ pub(super) fn restore(
         hold_leases: args.hold_leases,
         nests: args.nests,
         without_history: args.without_history,
+        keep_revisions: args.keep_revisions,
+        is_takeover: false,
     };
     if args.salvage {
         return salvage(&source.path, node, &options, sources);
@@ -106,7 +149,7 @@ pub(super) fn restore(
         name: config.name,
         dir: config.dir,
     };
-    let restored = backup::restore_with(backup, &node, &options)?;
+    let restored = backup::restore(backup, &node, &options)?;
     writeln!(io::stdout(), "{restored}")?;
     Ok(ExitCode::SUCCESS)
 }

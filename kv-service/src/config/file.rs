@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use clap::error::ContextKind;
 use clap::{Arg, ArgAction};
-use kv_client::input::text::decode;
+use kv_client::internal::input::text::decode;
 use toml::de::{DeTable, DeValue};
 
 use super::values::lenient;
@@ -36,7 +36,7 @@ struct Entry {
 /// The reason why a config file is invalid.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum FileError {
+pub(crate) enum FileError {
     /// The operating system cannot read the file.
     #[error("{}: cannot read the config file: {source}; check that --config points to a readable TOML file", path.display())]
     Read {
@@ -91,7 +91,7 @@ pub enum FileError {
 
 /// The position of a line in a config file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub(crate) struct Place {
     /// The file.
     pub path: PathBuf,
     /// The line number, starting at 1.

@@ -1,15 +1,15 @@
 //! Writes the log messages of `kvd` to standard error, one line for each event.
 
 pub(crate) mod log_queue;
+pub(crate) mod rotation;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::fs::File;
 use std::io::{self, IsTerminal, Write, stderr};
 
 use clap::ValueEnum;
-use kv_client::escape::{printable, printable_json};
-use kv_client::input::arguments::items;
+use kv_client::internal::escape::{printable, printable_json};
+use kv_client::internal::input::arguments::items;
 use serde_json::{Value, json};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::EnvFilter;
@@ -19,8 +19,10 @@ use tracing_subscriber::fmt::format::{DefaultFields, Format, Json, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
+use rotation::{LogFile, Rotation};
+
 /// The name of the event logged when a node fails. In etcd's format it gets the level `fatal`, which scripts watch for.
-pub const FATAL: &str = "fatal";
+pub(crate) const FATAL: &str = "fatal";
 
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -36,7 +38,7 @@ pub enum LogFormat {
 ///
 /// # Errors
 /// Fails if `filter` is invalid.
-pub fn start(filter: &str, format: LogFormat) -> Result<(), ParseError> {
+pub(crate) fn start(filter: &str, format: LogFormat) -> Result<(), ParseError> {
     start_with(filter, format, false)
 }
 
@@ -44,28 +46,27 @@ pub fn start(filter: &str, format: LogFormat) -> Result<(), ParseError> {
 ///
 /// # Errors
 /// See [`start`].
-pub fn start_as_etcd(filter: &str, format: LogFormat) -> Result<(), ParseError> {
+pub(crate) fn start_as_etcd(filter: &str, format: LogFormat) -> Result<(), ParseError> {
     start_with(filter, format, true)
 }
 
 /// Queues a line behind any pending log output and waits until it is written, unless the output is stuck. Unlike
 /// `eprintln!`, this never panics, so it is safe for a final message before exit.
-pub fn write_line(text: &str) {
+pub(crate) fn write_line(text: &str) {
     log_queue::push(format!("{text}\n").into_bytes());
     log_queue::flush();
 }
 
 /// Redirects logging to `outputs`: `stderr`, `stdout` or file paths. If a file cannot be opened, falls back to standard
 /// error and returns a warning.
-#[must_use]
-pub fn write_to(outputs: &[String]) -> Vec<String> {
+pub(crate) fn write_to(outputs: &[String], rotation: Option<Rotation>) -> Vec<String> {
     let mut warnings = Vec::new();
     let mut writers = BTreeMap::<&str, Box<dyn Write + Send>>::new();
     for output in outputs.iter().map(String::as_str).filter(|output| !output.is_empty()) {
         match output {
             "stderr" => drop(writers.insert(output, Box::new(stderr()))),
             "stdout" => drop(writers.insert(output, Box::new(io::stdout()))),
-            path => match File::options().create(true).append(true).open(path) {
+            path => match LogFile::open(path.into(), rotation) {
                 Ok(file) => drop(writers.insert(path, Box::new(file))),
                 Err(error) => {
                     warnings.push(format!(
@@ -84,7 +85,7 @@ pub fn write_to(outputs: &[String]) -> Vec<String> {
 
 fn start_with(filter: &str, format: LogFormat, is_etcd: bool) -> Result<(), ParseError> {
     // tungstenite traces each WebSocket message, including any password or value in it.
-    let filter = EnvFilter::try_new(with_current_targets(filter))?.add_directive("tungstenite=off".parse()?);
+    let filter = EnvFilter::try_new(filter)?.add_directive("tungstenite=off".parse()?);
     let builder = tracing_subscriber::fmt().with_env_filter(filter);
     match format {
         LogFormat::Human => builder
@@ -142,61 +143,6 @@ const fn etcd_level(level: Level) -> &'static str {
     }
 }
 
-/// Maps the log targets of earlier releases to the current modules.
-const MOVED_TARGETS: &[(&str, &str)] = &[
-    ("kv_service::archive", "kv_service::backup::continuous"),
-    ("kv_service::backup::continuous::target::folder", "kv_service::backup::continuous::target::directory"),
-    ("kv_service::backup::data_folder", "kv_service::backup::data_dir"),
-    ("kv_service::backup::etcd::folder", "kv_service::backup::etcd::directory"),
-    ("kv_service::bootstrap", "kv_service::node::bootstrap"),
-    ("kv_service::clock", "kv_service::tasks::clock"),
-    ("kv_service::daemon::etcd_folder", "kv_service::daemon::etcd_dir"),
-    ("kv_service::data_folder", "kv_service::node::data_dir"),
-    ("kv_service::embedded", "kv_service::daemon::embedded"),
-    ("kv_service::etcd", "kv_service::server"),
-    ("kv_service::layout", "kv_service::node::layout"),
-    ("kv_service::leases", "kv_service::tasks::lease_expiry"),
-    ("kv_service::log_queue", "kv_service::config::logging::log_queue"),
-    ("kv_service::node::calls::server", "kv_service::node::calls"),
-    ("kv_service::node::data_folder", "kv_service::node::data_dir"),
-    ("kv_service::recover", "kv_service::tools::recover"),
-    ("kv_service::replica::bootstrap", "kv_service::node::bootstrap"),
-    ("kv_service::replica::calls", "kv_service::node::calls"),
-    ("kv_service::replica::data_folder", "kv_service::node::data_dir"),
-    ("kv_service::replica::disk_space", "kv_service::node::disk_space"),
-    ("kv_service::replica::wiring", "kv_service::node::wiring"),
-    ("kv_service::retention", "kv_service::tasks::retention"),
-    ("kv_service::room", "kv_service::node::disk_space"),
-    ("kv_service::server::connection", "kv_service::server::native::connection"),
-    ("kv_service::server::hello", "kv_service::server::handshake"),
-    ("kv_service::service::admin", "kv_service::service::members"),
-    ("kv_service::service::changes", "kv_service::service::watch"),
-    ("kv_service::service::comparison", "kv_service::service::divergence"),
-    ("kv_service::service::watches", "kv_service::tasks::notifier"),
-    ("kv_service::standing", "kv_service::service::removal"),
-    ("kv_service::takeover::source", "kv_service::takeover"),
-    ("kv_service::tasks::sending", "kv_service::backup::sending"),
-    ("kv_service::tools::backup", "kv_service::backup"),
-    ("kv_service::upgrade", "kv_service::service::upgrade"),
-    ("kv_service::wall_clock", "kv_service::store::wall_clock"),
-    ("raft_snapshot::folder", "raft_snapshot::directory"),
-];
-
-/// Rewrites the log targets of earlier releases in a filter.
-fn with_current_targets(filter: &str) -> String {
-    let rewrite = |part: &str| {
-        let (target, rest) = part.split_at(part.find(['=', '[']).unwrap_or(part.len()));
-        let is_inside =
-            |old: &str| target.strip_prefix(old).is_some_and(|end| end.is_empty() || end.starts_with("::"));
-        MOVED_TARGETS.iter().find(|(old, _)| is_inside(old)).map(|(_, new)| format!("{new}{rest}"))
-    };
-    filter
-        .split(',')
-        .map(|part| rewrite(part).unwrap_or_else(|| part.to_owned()))
-        .collect::<Vec<_>>()
-        .join(",")
-}
-
 /// Formats the message and fields of an event. Control characters are escaped, so that untrusted text cannot forge log
 /// lines or inject terminal escape sequences.
 struct PrintableFields;
@@ -251,21 +197,4 @@ pub(crate) fn check_filter(filter: &str) -> Result<String, String> {
 /// Whether a filter directive names one of our crates, a module or a span. A bare target enables all levels.
 fn is_target(part: &str) -> bool {
     ["raft", "kv"].iter().any(|prefix| part.starts_with(prefix)) || part.contains("::") || part.contains('[')
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn old_log_targets_map_to_current_modules() {
-        let filter = "info,kv_service::room=debug,kv_service::etcd::watch,kv_service::service::watch=off";
-        let current =
-            "info,kv_service::node::disk_space=debug,kv_service::server,kv_service::service::watch=off";
-        assert_eq!(with_current_targets(filter), current);
-        assert_eq!(
-            with_current_targets("raft_snapshot::folder=off,kv_service::log_queue=off"),
-            "raft_snapshot::directory=off,kv_service::config::logging::log_queue=off"
-        );
-    }
 }

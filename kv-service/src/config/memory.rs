@@ -1,13 +1,21 @@
 //! Determines the node's memory limit from `--memory-limit`, the cgroup or the machine.
 
-use super::{ByteSize, ExtraSettings};
+use super::{ByteSize, Settings};
 use crate::memory::{Limit, system};
 
-/// Sets `extra.memory`. Returns a warning if `--memory-limit` exceeds the system's limit.
-pub(super) fn find_limit(extra: &mut ExtraSettings) -> Option<String> {
-    let configured = extra.memory_limit.map(ByteSize::bytes);
+/// The limit of a node that has its process to itself.
+pub(crate) fn limit(settings: &Settings) -> Option<Limit> {
+    configured_limit(settings).or_else(|| system::limit().map(Limit::Detected))
+}
+
+pub(crate) fn configured_limit(settings: &Settings) -> Option<Limit> {
+    settings.memory_limit.map(|limit| Limit::Configured(limit.bytes()))
+}
+
+/// Returns a warning if `--memory-limit` exceeds the system's limit.
+pub(super) fn warning(settings: &Settings) -> Option<String> {
+    let configured = settings.memory_limit.map(ByteSize::bytes);
     let detected = system::limit();
-    extra.memory = configured.map(Limit::Configured).or(detected.map(Limit::Detected));
     // Allow some slack, because the detected machine memory is rounded down.
     let (configured, detected) =
         configured.zip(detected).filter(|(configured, detected)| *configured > detected + detected / 8)?;

@@ -9,18 +9,19 @@ use std::path::PathBuf;
 use std::thread::available_parallelism;
 use std::time::Duration;
 
+use kv_client::command::PasswordHash;
+use raft_core::Lease;
 use raft_core::driver::SnapshotPolicy;
 use raft_log::LogOptions;
 
-use super::extra::DEFAULT_BACKUP_RETENTION;
-use super::{Address, Config, Encryption, ExtraSettings, ListenSettings, RequestLimits, Url};
+use super::metadata::DEFAULT_BACKUP_RETENTION;
+use super::{Address, ConfigError, RequestLimits, Settings, Url};
 use crate::limits::top::DEFAULT_SLOW_REQUEST_TIME;
-use crate::limits::{
-    DEFAULT_CALLS_PER_CONNECTION, DEFAULT_HISTORY_BYTES, DEFAULT_PROGRESS_INTERVAL, MIN_PROGRESS_INTERVAL,
-    affordable_workers,
-};
+use crate::limits::watches::{DEFAULT_PROGRESS_INTERVAL, MIN_PROGRESS_INTERVAL};
+use crate::limits::{DEFAULT_CALLS_PER_CONNECTION, DEFAULT_HISTORY_BYTES, affordable_workers};
 use crate::memory::{Limit, needed_limit};
 use crate::node::layout;
+use crate::node::network::Encryption;
 use crate::store::{Footprint, bcrypt};
 use crate::tasks::deletions::{UNDO_RETENTION, WATCH_RETENTION};
 use crate::tasks::retention::Limits;
@@ -30,7 +31,7 @@ use crate::tasks::retention::Limits;
 const MAX_SHARED_THREAD_CORES: usize = 2;
 
 #[derive(Clone, Debug)]
-pub(crate) struct NodeConfig {
+pub(crate) struct Config {
     pub(crate) name: String,
     pub(crate) dir: PathBuf,
     pub(crate) network: NetworkConfig,
@@ -47,28 +48,37 @@ pub(crate) struct NodeConfig {
     pub(crate) backup: Option<BackupConfig>,
 }
 
-impl NodeConfig {
-    pub(crate) fn resolve(config: Config, extra: &ExtraSettings) -> Self {
-        let network = NetworkConfig {
-            socket_mode: extra.socket_mode,
-            ..NetworkConfig::resolve(&config, &extra.listen)
-        };
-        Self {
-            membership: membership(extra),
-            startup: StartupConfig::resolve(&config, extra),
-            threads: ThreadsConfig::resolve(extra),
-            memory: MemoryConfig { limit: extra.memory, request_bytes: config.request_memory },
-            service: ServiceConfig::resolve(&config, extra, &network),
-            request_limits: extra.request_limits(),
-            policy: PolicyConfig::resolve(extra),
-            backup: backup(&config, extra),
+impl Config {
+    /// Checks the settings, and applies their defaults. `limit` is the memory that the whole process may use.
+    pub(crate) fn resolve(settings: Settings, limit: Option<Limit>) -> Result<Self, ConfigError> {
+        let settings = settings.validated()?;
+        let raft = raft_options(&settings);
+        raft.validate()?;
+        let network = NetworkConfig::resolve(&settings)?;
+        network.plan()?;
+        Ok(Self {
+            membership: membership(&settings),
+            startup: StartupConfig::resolve(&settings),
+            threads: ThreadsConfig::resolve(&settings, limit),
+            memory: MemoryConfig { limit, request_bytes: settings.request_memory.in_memory() },
+            service: ServiceConfig::resolve(&settings, &network),
+            request_limits: settings.request_limits(),
+            policy: PolicyConfig::resolve(&settings),
+            backup: backup(&settings),
             network,
-            raft: cap_raft_buffers(config.raft, extra.memory),
-            snapshots: config.snapshots,
-            log: config.log,
-            name: config.name,
-            dir: config.dir,
-        }
+            raft: cap_raft_buffers(raft, limit),
+            snapshots: SnapshotPolicy {
+                every_bytes: settings.snapshot_bytes.in_memory(),
+                alignment: settings.snapshot_every,
+            },
+            log: LogOptions {
+                segment_bytes: settings.log_segment.bytes(),
+                page_cache: settings.log_page_cache,
+                ..LogOptions::default()
+            },
+            name: settings.name,
+            dir: settings.dir,
+        })
     }
 
     /// For a data directory on tmpfs, lowers the log limits so that a small store's log fits in an eighth of the memory
@@ -152,7 +162,8 @@ pub(crate) struct NetworkConfig {
     pub(crate) max_clients: u32,
     /// File mode for Unix sockets. If unset, the umask applies.
     pub(crate) socket_mode: Option<u32>,
-    pub(super) listen: ListenSettings,
+    /// For the URLs and the certificates of each port.
+    pub(super) settings: Box<Settings>,
 }
 
 /// The URLs that the operator has given for each port, if any.
@@ -164,26 +175,26 @@ pub(crate) struct ListenUrls<'a> {
 }
 
 impl NetworkConfig {
-    pub(super) fn resolve(config: &Config, listen: &ListenSettings) -> Self {
-        Self {
-            client_listen: config.client_listen.clone(),
-            peer_listen: config.peer_listen.clone(),
-            client_address: config.client_address.clone(),
-            peer_address: config.peer_address.clone(),
-            join: config.join.clone(),
-            encryption: config.encryption.clone(),
-            max_clients: config.max_clients,
+    fn resolve(settings: &Settings) -> Result<Self, ConfigError> {
+        Ok(Self {
+            client_listen: settings.client.clone(),
+            peer_listen: settings.peer.clone(),
+            client_address: settings.client_address().clone(),
+            peer_address: settings.peer_address().clone(),
+            join: settings.join.clone(),
+            encryption: settings.encryption()?,
+            max_clients: settings.max_clients,
             socket_mode: None,
-            listen: listen.clone(),
-        }
+            settings: Box::new(settings.clone()),
+        })
     }
 
     pub(crate) fn listen_urls(&self) -> ListenUrls<'_> {
-        let listen = &self.listen;
+        let settings = &self.settings;
         ListenUrls {
-            client: &listen.listen_client,
-            peer: &listen.listen_peer,
-            metrics: &listen.listen_metrics,
+            client: &settings.listen_client,
+            peer: &settings.listen_peer,
+            metrics: &settings.listen_metrics,
         }
     }
 
@@ -205,13 +216,16 @@ pub(crate) struct StartupConfig {
 }
 
 impl StartupConfig {
-    fn resolve(config: &Config, extra: &ExtraSettings) -> Self {
+    fn resolve(settings: &Settings) -> Self {
         Self {
-            etcd_layout: extra.etcd_folder,
-            etcd_wal_dir: extra.etcd_wal_dir.clone().unwrap_or_else(|| layout::default_wal_dir(&config.dir)),
-            discards_v2_keys: extra.discard_v2_keys,
-            force_new_cluster: extra.force_new_cluster,
-            others_are_lost: extra.others_are_lost,
+            etcd_layout: settings.etcd_folder,
+            etcd_wal_dir: settings
+                .etcd_wal_dir
+                .clone()
+                .unwrap_or_else(|| layout::default_wal_dir(&settings.dir)),
+            discards_v2_keys: settings.discard_v2_keys,
+            force_new_cluster: settings.force_new_cluster,
+            others_are_lost: settings.others_are_lost,
         }
     }
 }
@@ -243,21 +257,21 @@ pub(crate) struct ThreadsConfig {
 }
 
 impl ThreadsConfig {
-    pub(super) fn resolve(extra: &ExtraSettings) -> Self {
+    pub(super) fn resolve(settings: &Settings, limit: Option<Limit>) -> Self {
         let cores = available_parallelism().map_or(1, NonZero::get);
-        let max_workers = extra.memory.map_or(usize::MAX, |limit| affordable_workers(limit.bytes()));
-        let workers = extra.client_threads.map_or(cores.min(max_workers), |count| count.max(1) as usize);
+        let max_workers = limit.map_or(usize::MAX, |limit| affordable_workers(limit.bytes()));
+        let workers = settings.client_threads.map_or(cores.min(max_workers), |count| count.max(1) as usize);
         Self {
             workers,
             trims_idle_workers: workers > max_workers,
-            shares_consensus_thread: extra.client_threads.is_none() && cores <= MAX_SHARED_THREAD_CORES,
+            shares_consensus_thread: settings.client_threads.is_none() && cores <= MAX_SHARED_THREAD_CORES,
         }
     }
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MemoryConfig {
-    /// `None` for an embedded node, which shares its process with the application.
+    /// By default `None` for an embedded node, which shares its process with the application.
     pub(crate) limit: Option<Limit>,
     /// Request memory budget, shared by all clients.
     pub(crate) request_bytes: usize,
@@ -283,28 +297,36 @@ pub(crate) struct ServiceConfig {
     pub(crate) etcd_snapshots: bool,
     /// The bcrypt cost for new passwords. `None` selects PBKDF2.
     pub(crate) bcrypt_cost: Option<u8>,
+    /// The first password of `root`, if the cluster must start with authentication.
+    pub(crate) initial_root: Option<PasswordHash>,
     /// Whether a client can authenticate with its certificate on some listener.
     pub(crate) has_certificate_users: bool,
 }
 
 impl ServiceConfig {
-    fn resolve(config: &Config, extra: &ExtraSettings, network: &NetworkConfig) -> Self {
-        // Embedding applications set `history_bytes` without the flag, so treat any non-default value as explicit too.
-        let has_history_size = extra.has_history_size || config.limits.history_bytes != DEFAULT_HISTORY_BYTES;
-        let progress_interval = extra.watch_progress_interval.unwrap_or(DEFAULT_PROGRESS_INTERVAL);
+    fn resolve(settings: &Settings, network: &NetworkConfig) -> Self {
+        // Embedding applications set `history_size` without the flag, so treat any non-default value as explicit too.
+        let has_history_size =
+            settings.has_history_size || settings.history_size.bytes() != DEFAULT_HISTORY_BYTES;
+        let progress_interval = settings.watch_progress_interval.unwrap_or(DEFAULT_PROGRESS_INTERVAL);
         Self {
-            request_timeout: config.request_timeout,
-            slow_request: extra.slow_request.unwrap_or(DEFAULT_SLOW_REQUEST_TIME),
+            request_timeout: settings.request_timeout,
+            slow_request: settings.slow_request.unwrap_or(DEFAULT_SLOW_REQUEST_TIME),
             watch_progress_interval: progress_interval.max(MIN_PROGRESS_INTERVAL),
-            max_streams: match extra.max_concurrent_streams {
+            max_streams: match settings.max_concurrent_streams {
                 None | Some(0) => DEFAULT_CALLS_PER_CONNECTION,
                 Some(count) => count as usize,
             },
-            retention: config.limits,
-            history_revisions: extra.history_revisions,
+            retention: Limits {
+                history_age: settings.history_age,
+                history_bytes: settings.history_size.bytes(),
+                quota: settings.quota.bytes(),
+            },
+            history_revisions: settings.history_revisions,
             deleted_retention: if has_history_size { WATCH_RETENTION } else { UNDO_RETENTION },
-            etcd_snapshots: extra.etcd_snapshots,
-            bcrypt_cost: extra.bcrypt_cost.map(bcrypt::clamp_cost),
+            etcd_snapshots: settings.etcd_snapshots,
+            bcrypt_cost: settings.bcrypt_cost.map(bcrypt::clamp_cost),
+            initial_root: settings.initial_root_hash.as_ref().and_then(|hash| bcrypt::parse(hash.as_bytes())),
             has_certificate_users: network.has_certificate_users(),
         }
     }
@@ -313,7 +335,7 @@ impl ServiceConfig {
 #[cfg(test)]
 impl Default for ServiceConfig {
     fn default() -> Self {
-        NodeConfig::resolve(Config::unchecked(super::Settings::default()), &ExtraSettings::default()).service
+        Config::resolve(Settings::default(), None).expect("the defaults are valid").service
     }
 }
 
@@ -333,15 +355,15 @@ pub(crate) struct PolicyConfig {
 }
 
 impl PolicyConfig {
-    fn resolve(extra: &ExtraSettings) -> Self {
+    fn resolve(settings: &Settings) -> Self {
         Self {
-            token_ttl: extra.token_ttl,
-            token_ttl_from_login: extra.token_ttl_from_login,
-            has_certificate_users: extra.listen.client_cert_users,
-            has_json_gateway: !extra.listen.no_json_gateway,
-            metrics_without_login: extra.listen.metrics_without_login,
-            allowed_hosts: extra.listen.allowed_hosts.clone(),
-            allowed_origins: extra.listen.allowed_origins.clone(),
+            token_ttl: settings.token_ttl,
+            token_ttl_from_login: settings.token_ttl_from_login,
+            has_certificate_users: settings.client_cert_users,
+            has_json_gateway: !settings.no_json_gateway,
+            metrics_without_login: settings.metrics_without_login,
+            allowed_hosts: settings.allowed_hosts.clone(),
+            allowed_origins: settings.allowed_origins.clone(),
         }
     }
 }
@@ -352,6 +374,8 @@ pub(crate) struct MembershipConfig {
     /// Whether to follow etcd's membership rules: a node joins only after `member add` has reserved an ID for it, and
     /// publishes its name and client address at every startup.
     pub(crate) follows_etcd_rules: bool,
+    /// Whether `--machines` is set.
+    pub(crate) has_machines: bool,
     /// Nodes must share this token to bootstrap a cluster together.
     pub(crate) token: Option<String>,
     /// The advertised URLs, if the settings contain any.
@@ -368,17 +392,18 @@ pub(crate) struct MembershipConfig {
     pub(crate) is_preferred_leader: bool,
 }
 
-fn membership(extra: &ExtraSettings) -> MembershipConfig {
+fn membership(settings: &Settings) -> MembershipConfig {
     MembershipConfig {
-        follows_etcd_rules: extra.etcd_membership,
-        bootstraps_immediately: extra.create_at_once,
+        follows_etcd_rules: settings.etcd_membership,
+        bootstraps_immediately: settings.create_at_once,
+        has_machines: !settings.machines.is_empty(),
         has_moved: false,
-        upgrade_trial: extra.upgrade_trial,
-        is_preferred_leader: extra.preferred_leader,
-        token: extra.cluster_token.clone(),
-        max_learners: extra.max_learners.map(|count| count as usize),
-        peer_urls: extra.listen.peer_urls.iter().map(Url::to_string).collect(),
-        client_urls: extra.listen.client_urls.iter().map(Url::to_string).collect(),
+        upgrade_trial: settings.upgrade_trial,
+        is_preferred_leader: settings.preferred_leader,
+        token: settings.cluster_token.clone(),
+        max_learners: settings.max_learners.map(|count| count as usize),
+        peer_urls: settings.peer_urls.iter().map(Url::to_string).collect(),
+        client_urls: settings.client_urls.iter().map(Url::to_string).collect(),
     }
 }
 
@@ -390,12 +415,23 @@ pub(crate) struct BackupConfig {
     pub(crate) data_dir: PathBuf,
 }
 
-fn backup(config: &Config, extra: &ExtraSettings) -> Option<BackupConfig> {
+fn backup(settings: &Settings) -> Option<BackupConfig> {
     Some(BackupConfig {
-        target: extra.backup_to.clone()?,
-        retention: extra.backup_retention.unwrap_or(DEFAULT_BACKUP_RETENTION),
-        data_dir: config.dir.clone(),
+        target: settings.backup_to.clone()?,
+        retention: settings.backup_retention.unwrap_or(DEFAULT_BACKUP_RETENTION),
+        data_dir: settings.dir.clone(),
     })
+}
+
+fn raft_options(settings: &Settings) -> raft_core::Options {
+    raft_core::Options {
+        election_timeout: settings.election_timeout,
+        heartbeat_interval: settings.heartbeat,
+        lease: settings.lease_drift.map(|max_drift_permille| Lease { max_drift_permille }),
+        retained_entries: settings.log_retain,
+        max_entry_bytes: RequestLimits::MAX_ENTRY_BYTES,
+        ..raft_core::Options::default()
+    }
 }
 
 /// Caps Raft's buffers at a fraction of the memory limit.

@@ -3,25 +3,24 @@
 
 use std::path::Path;
 
-use kv_client::input::arguments::innermost;
+use clap::{ArgMatches, Args};
+use kv_client::internal::input::arguments::innermost;
 use raft_core::configuration::Member;
 
+use super::cli::FileArg;
 use super::sources::Sources;
-use super::{
-    Config, ConfigError, ExtraSettings, LogFormat, NetworkConfig, NodeConfig, RunArgs, Settings, effective,
-    etcd,
-};
+use super::time::{self, Time};
+use super::{Config, ConfigError, RestoreArgs, Settings, effective, etcd, memory};
 use crate::node::remedies::RemedyTexts;
 
-/// Minimum quota in bytes, equal to the overhead that the store charges per key.
-const MIN_QUOTA: u64 = 100;
-
-#[derive(Debug)]
+#[derive(Debug, Args)]
 pub(crate) struct NodeArgs {
-    pub(super) run: Box<RunArgs>,
-    pub(super) extra: ExtraSettings,
+    #[command(flatten)]
+    file: FileArg,
+    #[command(flatten)]
+    pub(crate) settings: Settings,
+    #[arg(skip = Purpose::Run)]
     pub(super) purpose: Purpose,
-    pub(super) memory_warning: Option<String>,
 }
 
 /// What the subcommand uses the node settings for.
@@ -29,14 +28,9 @@ pub(crate) struct NodeArgs {
 pub(super) enum Purpose {
     Run,
     Show,
+    Preflight,
     /// A restore or a recovery.
     Repair,
-}
-
-pub(crate) struct LoggingConfig<'a> {
-    pub(crate) filter: &'a str,
-    pub(crate) format: LogFormat,
-    pub(crate) outputs: &'a [String],
 }
 
 pub(crate) struct Identity {
@@ -47,22 +41,57 @@ pub(crate) struct Identity {
 
 impl NodeArgs {
     pub(crate) fn dir(&self) -> &Path {
-        &self.run.settings.folder.dir
+        &self.settings.dir
+    }
+
+    pub(crate) fn is_preflight(&self) -> bool {
+        self.purpose == Purpose::Preflight
+    }
+
+    /// Adds what `clap` cannot derive from the flags.
+    pub(super) fn complete(&mut self, purpose: Purpose, sources: &Sources) -> Result<(), String> {
+        self.purpose = purpose;
+        self.settings.has_history_size = sources.is_set("history_size");
+        self.settings.has_name = sources.is_set("name");
+        self.settings.check_values()
+    }
+
+    /// Like [`complete`](Self::complete), for `kvd snapshot restore` with its own flags `args`.
+    pub(super) fn complete_restore(
+        &mut self,
+        args: &mut RestoreArgs,
+        sources: &Sources,
+    ) -> Result<(), String> {
+        let given = self.settings.clone();
+        // A restore opens no port and starts no node, so the other settings have no effect.
+        self.settings = Settings {
+            join_existing: given.join_existing,
+            machines: given.machines,
+            machine: given.machine,
+            advertise_client: given.advertise_client,
+            advertise_peer: given.advertise_peer,
+            ..Settings::new(given.name, given.dir, given.client, given.peer, given.join)
+        };
+        self.complete(Purpose::Repair, sources)?;
+        args.apply(&mut self.settings, |id| sources.is_set(id))?;
+        // An upgrade trial can still be rolled back, so do not nest the data in a `member` subdirectory, which the previous
+        // release cannot open.
+        args.nests &= !given.upgrade_trial;
+        check_absolute_time(args, innermost(&sources.matches))
     }
 
     /// Returns the node's name and advertised addresses. Values not set explicitly come from `previous`, if given.
     pub(crate) fn identity(&self, sources: &Sources, previous: Option<&Member>) -> Identity {
-        let settings = &self.run.settings;
+        let mut settings = self.settings.clone();
+        if previous.is_none() {
+            // Without a place in the list, the member gets the default name and addresses.
+            _ = settings.place_among_machines();
+        }
         let flags = innermost(&sources.matches);
         let mut identity = Identity {
             name: settings.name.clone(),
-            peer_address: settings.advertise_peer.as_ref().unwrap_or(&settings.peer).reachable().to_string(),
-            client_address: settings
-                .advertise_client
-                .as_ref()
-                .unwrap_or(&settings.client)
-                .reachable()
-                .to_string(),
+            peer_address: settings.peer_address().reachable().to_string(),
+            client_address: settings.client_address().reachable().to_string(),
         };
         let Some(previous) = previous else { return identity };
         let is_set = |id: &str| flags.contains_id(id) && sources.is_set(id);
@@ -81,70 +110,63 @@ impl NodeArgs {
     }
 
     /// Checks that the settings are valid in combination. The error is the message for the operator.
-    pub(crate) fn resolve(&self, sources: &Sources) -> Result<NodeConfig, String> {
-        let config = check(self.run.settings.clone(), &self.extra, self.purpose, sources)?;
-        Ok(NodeConfig::resolve(config, &self.extra))
+    pub(crate) fn resolve(&self, sources: &Sources) -> Result<Config, String> {
+        let settings = &self.settings;
+        // `kvd config` skips this check because it runs while etcd is still up. With `--etcd-folder`, the directory is
+        // checked at startup instead.
+        if matches!(self.purpose, Purpose::Run | Purpose::Repair) && !settings.etcd_folder {
+            etcd::directory::reject_foreign_data(&settings.dir)?;
+        }
+        Config::resolve(settings.clone(), memory::limit(settings)).map_err(|error| match self.purpose {
+            Purpose::Run if sources.is_etcd() => {
+                format!("{error}; kvd etcd --help shows the etcd flag for each setting")
+            }
+            Purpose::Run => format!("{error}; kvd config shows where each setting comes from"),
+            Purpose::Show | Purpose::Preflight | Purpose::Repair => error.to_string(),
+        })
     }
 
-    pub(crate) fn logging(&self) -> LoggingConfig<'_> {
-        let settings = &self.run.settings;
-        LoggingConfig { filter: &settings.log, format: settings.log_format, outputs: &self.extra.log_to }
+    /// Whether the node cannot tell which machine it is. DNS or the network may just not be up yet.
+    pub(crate) fn lacks_route(&self) -> bool {
+        self.settings.clone().place_among_machines() == Err(ConfigError::NoRouteToMachines)
+    }
+
+    /// Whether this machine is missing from `--machines`, so that those machines would not contact it.
+    pub(crate) fn is_unlisted(&self) -> bool {
+        let mut settings = Settings { join_existing: false, ..self.settings.clone() };
+        settings.place_among_machines().is_ok() && settings.join_existing
     }
 
     /// Selects kvd or etcd command names for the advice in error messages.
     pub(crate) const fn remedy_texts(&self) -> &'static RemedyTexts {
-        if self.extra.etcd_membership { RemedyTexts::ETCD } else { RemedyTexts::KVD }
+        if self.settings.etcd_membership { RemedyTexts::ETCD } else { RemedyTexts::KVD }
     }
 
     pub(crate) fn warnings(&self, sources: &Sources) -> Vec<String> {
         let mut warnings = sources.warnings();
-        warnings.extend(self.memory_warning.clone());
+        warnings.extend(memory::warning(&self.settings));
         warnings
     }
 
     /// The output of `kvd config`. `config` is `None` if the settings are invalid.
-    pub(crate) fn render_effective(&self, sources: &Sources, config: Option<&NodeConfig>) -> String {
-        effective::render(sources, &self.extra, config)
+    pub(crate) fn render_effective(&self, sources: &Sources, config: Option<&Config>) -> String {
+        effective::render(sources, &self.settings, config)
     }
 }
 
-pub(super) fn check(
-    settings: Settings,
-    extra: &ExtraSettings,
-    purpose: Purpose,
-    sources: &Sources,
-) -> Result<Config, String> {
-    // `kvd config` skips this check because it runs while etcd is still up. With `--etcd-folder`, the directory is
-    // checked at startup instead.
-    if purpose != Purpose::Show && !extra.etcd_folder {
-        etcd::directory::reject_foreign_data(&settings.folder.dir)?;
+/// Rejects a relative time such as "20m ago" in a multi-member restore, because each member would resolve it differently.
+fn check_absolute_time(restore: &RestoreArgs, flags: &ArgMatches) -> Result<(), String> {
+    let is_relative = flags
+        .get_raw("to_time")
+        .into_iter()
+        .flatten()
+        .any(|text| time::parse_age(&text.to_string_lossy()).is_some());
+    match restore.moment.to_time.filter(|_| is_relative && restore.members.len() > 1) {
+        None => Ok(()),
+        Some(time) => Err(format!(
+            "--to-time is relative to the current time, so each member would restore a different point in time: use --to-time {} on all \
+             members",
+            Time::from_system_time(time)
+        )),
     }
-    cross_validate(settings, extra).map_err(|error| match purpose {
-        Purpose::Run if sources.is_etcd() => {
-            format!("{error}; kvd etcd --help shows the etcd flag for each setting")
-        }
-        Purpose::Run => format!("{error}; kvd config shows where each setting comes from"),
-        Purpose::Show | Purpose::Repair => error,
-    })
-}
-
-/// Validates the settings and builds the `Config`. The minimum quota is enforced here instead of in `Config`, so that
-/// tests can give an embedded node a smaller quota.
-fn cross_validate(settings: Settings, extra: &ExtraSettings) -> Result<Config, String> {
-    let quota = settings.quota.bytes();
-    if quota < MIN_QUOTA {
-        let example = if quota == 0 { 8 } else { quota };
-        return Err(format!(
-            "--quota is {quota} bytes, which is too small for one key (expected a size with a unit, such as \
-                 {example}GiB or {example}MiB)"
-        ));
-    }
-    let found = settings.request_memory;
-    let least = extra.request_limits().message_bytes();
-    if extra.max_request_bytes.is_some() && found.bytes() < least as u64 {
-        return Err(ConfigError::RequestMemory { found, least }.to_string());
-    }
-    let config = Config::validated(settings, extra.etcd_membership).map_err(|error| error.to_string())?;
-    NetworkConfig::resolve(&config, &extra.listen).plan().map_err(|error| error.to_string())?;
-    Ok(config)
 }

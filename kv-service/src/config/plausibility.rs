@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use clap::ArgMatches;
-use kv_client::input::units::{size_warning, time_warning};
+use kv_client::internal::input::units::{size_warning, time_warning};
 
 use super::ByteSize;
-use super::extra::{PLAUSIBLE_DURATIONS, PLAUSIBLE_SIZES};
+use super::metadata::{PLAUSIBLE_DURATIONS, PLAUSIBLE_SIZES};
 
 /// Returns a warning for each implausible value. `should_check` selects the settings to check, by name.
 pub(super) fn warnings(settings: &ArgMatches, should_check: impl Fn(&str) -> bool) -> Vec<String> {

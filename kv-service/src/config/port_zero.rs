@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use super::{Address, NodeConfig, Url};
+use super::{Address, Config, Url};
 
 /// A socket on which the node listens.
 #[derive(Clone, Debug)]
@@ -22,9 +22,9 @@ pub(super) fn with_port(address: &Address, number: u16) -> Option<Address> {
 }
 
 /// Replaces port 0 in every address with the port of the best-matching socket.
-pub(crate) fn resolve(config: &mut NodeConfig, sockets: &[Socket]) {
+pub(crate) fn resolve(config: &mut Config, sockets: &[Socket]) {
     let network = &mut config.network;
-    let listen = &mut network.listen;
+    let listen = &mut network.settings;
     // Resolve an address through its matching URL, so that both end up with the same port.
     let resolve_address = |port, address: &Address, urls: &[Url]| {
         let url = urls.iter().find(|url| url.address() == address).cloned();

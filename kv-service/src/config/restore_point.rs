@@ -10,7 +10,7 @@ use crate::config::time;
 #[derive(Clone, Debug, Default, Args)]
 #[command(about = None, long_about = None, next_help_heading = "Continuous backup options")]
 #[non_exhaustive]
-pub struct MomentArgs {
+pub struct RestorePointArgs {
     /// Use the data as of this revision [default: the latest]
     #[arg(long, value_name = "REVISION", conflicts_with = "to_time", value_parser = clap::value_parser!(u64).range(1..))]
     pub to_revision: Option<u64>,

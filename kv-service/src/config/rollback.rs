@@ -4,21 +4,12 @@ use std::env;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use clap::Parser;
+use clap::Subcommand;
 
 use super::{Url, etcd, usage_error};
 
-pub(super) const ROLLBACK: &str = "rollback";
-
-/// Return a stopped cluster to etcd
-///
-/// Stop all members, run export on each, copy the files to every member, and run install on each. Both commands read
-/// etcd's flags, ETCD_* variables and config file as kvd etcd does, but need only --data-dir and any --wal-dir.
-///
-/// Exit codes: 0 success, 1 refused or failed, 2 usage error, 8 corrupt data directory.
-#[derive(Debug, Parser)]
-#[command(name = ROLLBACK, display_order = 5)]
-pub(super) enum RollbackCommand {
+#[derive(Debug, Subcommand)]
+pub(crate) enum RollbackCommand {
     /// Export this member's data and Raft log position to a file
     ///
     /// If authentication is enabled and etcd cannot verify root's password hash, prompts for a new password, or reads
@@ -58,7 +49,7 @@ pub(crate) struct RollbackConfig {
 }
 
 impl RollbackCommand {
-    pub(super) fn resolve(&self) -> Result<(RollbackStep, RollbackConfig), clap::Error> {
+    pub(crate) fn resolve(&self) -> Result<(RollbackStep, RollbackConfig), clap::Error> {
         let (Self::Export { words } | Self::Install { words }) = self;
         let count = words.iter().take_while(|word| !word.as_encoded_bytes().starts_with(b"-")).count();
         let (files, flags) = words.split_at(count);

@@ -8,21 +8,21 @@ use std::path::PathBuf;
 
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, CommandFactory};
-use kv_client::escape::printable;
-use kv_client::input::arguments::{innermost, printable_error, with_hint};
+use clap::{Arg, ArgMatches, CommandFactory, FromArgMatches};
+use kv_client::internal::escape::printable;
+use kv_client::internal::input::arguments::{innermost, printable_error, with_hint};
 
 use super::etcd::{self, Translation};
-use super::extra::TUNING;
 use super::file::ConfigFile;
+use super::metadata::TUNING;
 use super::node_args::Purpose;
-use super::{Action, Cli, plausibility, values};
+use super::{Cli, Command, SnapshotCommand, plausibility, usage_error, values};
 
 const PREFLIGHT: &str = "--preflight";
 
 #[derive(Debug)]
 pub(crate) struct CommandLine {
-    pub(crate) action: Action,
+    pub(crate) command: Command,
     pub(crate) sources: Sources,
 }
 
@@ -41,9 +41,10 @@ impl CommandLine {
         let variables: Vec<_> = env::vars_os().collect();
         if Self::is_preflight(&argv) {
             argv.retain(|arg| arg != PREFLIGHT);
-            let Self { action, sources } = Self::parse(argv)?;
-            let Action::ShowConfig(node) = action else { unreachable!("the subcommand is config") };
-            return Ok(Self { action: Action::Preflight(node), sources });
+            let mut parsed = Self::parse(argv)?;
+            let Command::Config(node) = &mut parsed.command else { unreachable!("the subcommand is config") };
+            node.purpose = Purpose::Preflight;
+            return Ok(parsed);
         }
         if let Some((subcommand, flags)) = etcd::recognise(&argv) {
             return Self::from_translation(subcommand, etcd::translate(flags, &variables)?);
@@ -97,15 +98,15 @@ impl CommandLine {
 
     /// Converts a parsed `kvd etcd` command into `kvd recover` for the same node, with the additional `flags`.
     fn into_recover(self, flags: Vec<OsString>) -> Result<Self, clap::Error> {
-        let Action::Run(mut node) = self.action else { unreachable!("the translation is for kvd run") };
+        let Command::Run(mut node) = self.command else { unreachable!("the translation is for kvd run") };
         node.purpose = Purpose::Repair;
         let mut dir = OsString::from("--dir=");
-        dir.push(&node.run.settings.folder.dir);
+        dir.push(node.dir());
         let argv = ["kvd".into(), "recover".into(), dir].into_iter().chain(flags);
         let matches = Cli::command().try_get_matches_from(argv).map_err(printable_error)?;
         let mut recovery = Self::new(matches, None, self.sources.etcd)?;
-        if let Action::Recover { etcd_node, .. } = &mut recovery.action {
-            *etcd_node = Some(node);
+        if let Command::Recover(args) = &mut recovery.command {
+            args.etcd_node = Some(node);
         }
         Ok(recovery)
     }
@@ -116,7 +117,22 @@ impl CommandLine {
         etcd: Option<Translation>,
     ) -> Result<Self, clap::Error> {
         let sources = Sources { matches, file, etcd };
-        Ok(Self { action: Action::parse(&sources)?, sources })
+        let mut command = Cli::from_arg_matches(&sources.matches)?.command;
+        let completed = match &mut command {
+            Command::Run(node) => node.complete(Purpose::Run, &sources),
+            Command::Config(node) => node.complete(Purpose::Show, &sources),
+            Command::Snapshot(SnapshotCommand::Restore { node, args, .. }) => {
+                node.complete_restore(args, &sources)
+            }
+            Command::Recover(args) => {
+                args.dir =
+                    innermost(&sources.matches).get_one("dir").cloned().expect("the flag has a default");
+                etcd::directory::reject_foreign_data(&args.dir)
+            }
+            _ => Ok(()),
+        };
+        completed.map_err(usage_error)?;
+        Ok(Self { command, sources })
     }
 }
 

@@ -1,4 +1,5 @@
 use std::path::Path;
+use std::time::Duration;
 
 use clap::CommandFactory;
 
@@ -7,9 +8,8 @@ use super::*;
 
 fn parse(flags: &[&str]) -> Result<Config, String> {
     let argv = ["kvd", "run"].iter().chain(flags).map(Into::into);
-    let invocation = Invocation::parse(argv).map_err(|error| error.to_string())?;
-    let Command::Run(args) = invocation.command else { panic!("another command") };
-    Config::try_from(args.settings).map_err(|error| error.to_string())
+    let CommandLine { command, sources } = CommandLine::parse(argv).map_err(|error| error.to_string())?;
+    command.node().expect("kvd run takes settings").resolve(&sources)
 }
 
 fn parse_error(flags: &[&str]) -> String {
@@ -30,10 +30,10 @@ fn the_command_line_is_consistent() {
 #[test]
 fn the_join_list_is_sorted_and_listen_addresses_are_advertised_by_default() {
     let config = parse(&with_addresses(&["--join", "127.0.0.1:7203,127.0.0.1:7201,127.0.0.1:7202"])).unwrap();
-    let join: Vec<_> = config.join.iter().map(Address::as_str).collect();
+    let join: Vec<_> = config.network.join.iter().map(Address::as_str).collect();
     assert_eq!(join, ["127.0.0.1:7201", "127.0.0.1:7202", "127.0.0.1:7203"]);
-    assert_eq!(config.client_address, config.client_listen);
-    assert_eq!(config.peer_address, config.peer_listen);
+    assert_eq!(config.network.client_address, config.network.client_listen);
+    assert_eq!(config.network.peer_address, config.network.peer_listen);
     assert_eq!(config.raft.election_timeout, Duration::from_millis(500));
     assert_eq!(config.snapshots.every_bytes, 256 << 20);
 }
@@ -41,8 +41,8 @@ fn the_join_list_is_sorted_and_listen_addresses_are_advertised_by_default() {
 #[test]
 fn without_flags_a_node_forms_a_cluster_alone_on_this_machine() {
     let config = parse(&[]).unwrap();
-    assert_eq!((&*config.name, config.client_listen.as_str()), ("n1", "127.0.0.1:7101"));
-    assert_eq!(config.join, [config.peer_address]);
+    assert_eq!((&*config.name, config.network.client_listen.as_str()), ("n1", "127.0.0.1:7101"));
+    assert_eq!(config.network.join, [config.network.peer_address]);
     assert!(config.dir.is_absolute() && config.dir.ends_with("kvd"), "{}", config.dir.display());
     let text = parse_error(&["--peer", "10.0.0.1:7201"]);
     assert!(text.contains("--join 10.0.0.1:7201"), "a non-loopback peer address requires --join: {text}");
@@ -54,9 +54,10 @@ fn recover_reads_the_data_directory_from_the_config_file() {
     let file = dir.path().join("kvd.toml");
     std::fs::write(&file, "dir = \"data of n1\"\nquota = \"1GiB\"\n").unwrap();
     let argv = ["kvd".as_ref(), "recover".as_ref(), "--config".as_ref(), file.as_os_str()];
-    let invocation = Invocation::parse(argv.map(Into::into)).unwrap();
-    let Command::Recover(args) = invocation.command else { panic!("another command") };
-    assert_eq!(args.folder.dir, Path::new("data of n1"));
+    let Command::Recover(args) = CommandLine::parse(argv.map(Into::into)).unwrap().command else {
+        panic!("another command")
+    };
+    assert_eq!(args.dir, Path::new("data of n1"));
 }
 
 #[test]
@@ -115,7 +116,7 @@ fn join_existing_removes_this_node_from_the_join_list() {
     let (local, other) = ("127.0.0.1:7201", "127.0.0.1:7202");
     for list in [other.to_owned(), format!("{local},{other}")] {
         let base = [&ADDRESSES[..], &["--join", &list, "--join-existing"]].concat();
-        let join: Vec<_> = parse(&base).unwrap().join;
+        let join: Vec<_> = parse(&base).unwrap().network.join;
         assert_eq!(join.iter().map(Address::as_str).collect::<Vec<_>>(), [other]);
     }
     let text = parse_error(&with_addresses(&["--join", local, "--join-existing"]));
@@ -128,8 +129,8 @@ fn an_unreachable_address_requires_an_advertised_one() {
     let text = parse_error(&wildcard);
     assert!(text.contains("--advertise-client"), "{text}");
     let config = parse(&[&wildcard[..], &["--advertise-client", "node1:7101"]].concat()).unwrap();
-    assert_eq!(config.client_address.as_str(), "node1:7101");
-    assert_eq!(config.client_listen.as_str(), "0.0.0.0:7101");
+    assert_eq!(config.network.client_address.as_str(), "node1:7101");
+    assert_eq!(config.network.client_listen.as_str(), "0.0.0.0:7101");
 }
 
 #[test]
@@ -187,27 +188,8 @@ fn sizes_have_units() {
 }
 
 #[test]
-fn the_released_parser_reports_newer_snapshot_subcommands_as_verify() {
-    let parse = |line: &str| {
-        let parsed = Invocation::parse(format!("kvd snapshot {line}").split(' ').map(Into::into)).unwrap();
-        let Command::Snapshot(SnapshotCommand::Verify { file }) = &parsed.command else { panic!("{line}") };
-        assert_eq!(file, Path::new("b"));
-        parsed
-    };
-    let list = parse("list b --max-age=1s").listing;
-    assert!(list.reads_only_names && list.max_age == Some(Duration::from_secs(1)));
-    let convert = parse("convert b out --to=etcd --skip-hash-check --to-revision=7");
-    assert_eq!(convert.convert.unwrap().to, BackupFormat::Etcd);
-    assert!(convert.restore.verify.skip_hash_check && convert.restore.moment.to_revision == Some(7));
-    let undo = parse("plan-undo b --cluster=c --revision=9 --start=YQ== --end=Yg== --to-revision=7");
-    assert!(undo.listing.undo.is_some() && undo.restore.moment.to_revision == Some(7));
-}
-
-#[test]
-fn released_optional_settings_stay_unset_until_they_are_resolved() {
-    let parsed = Invocation::parse(["kvd", "run", "--backup-to=/b"].map(Into::into)).unwrap();
-    assert_eq!((parsed.extra.slow_request, parsed.extra.backup_retention), (None, None));
-    let config = NodeConfig::resolve(parse(&[]).unwrap(), &parsed.extra);
+fn optional_settings_get_their_defaults() {
+    let config = parse(&["--backup-to=/b"]).unwrap();
     assert_eq!(config.service.slow_request, Duration::from_millis(500));
     assert_eq!(config.backup.unwrap().retention, Duration::from_hours(72));
 }

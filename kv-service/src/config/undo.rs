@@ -1,5 +1,5 @@
-//! The options that `kvctl undo` passes to `kvd`. They identify the *mistake*, meaning the writes to undo, by key range
-//! and by revision or time.
+//! The options that `kvctl undo` and `kvctl history` pass to `kvd`. Those of an undo identify the *mistake*, meaning the
+//! writes to undo, by key range and by revision or time.
 
 use std::time::SystemTime;
 
@@ -34,6 +34,24 @@ pub struct UndoArgs {
     /// The Kubernetes namespace to restore; --start is then the prefix of all Kubernetes keys
     #[arg(long)]
     pub(crate) namespace: Option<String>,
+}
+
+/// The options that `kvd snapshot history` has in addition.
+#[derive(Clone, Debug, Args)]
+#[command(about = None, long_about = None)]
+pub(crate) struct HistoryArgs {
+    /// List the changes from this time on
+    #[arg(long, allow_hyphen_values = true, value_parser = parse_time)]
+    pub(crate) since: SystemTime,
+    /// List only the changes before this revision
+    #[arg(long)]
+    pub(crate) before: u64,
+    /// List at most this many revisions, the newest first
+    #[arg(long)]
+    pub(crate) limit: u64,
+    /// List only the revisions that deleted a key
+    #[arg(long)]
+    pub(crate) only_deletes: bool,
 }
 
 fn base64(text: &str) -> Result<Bytes, base64::DecodeError> {

@@ -1,13 +1,12 @@
 //! Trims stray whitespace from setting values, and normalises them for `kvd config`.
 
 use std::any::TypeId;
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::str::FromStr;
 
 use clap::builder::EnumValueParser;
 use clap::{Arg, ArgMatches, Command, value_parser};
-use kv_client::input::arguments::{self, items, trimmed, without_return};
+use kv_client::internal::input::arguments::{self, items, trimmed, without_return};
 use raft_net::tls::TlsVersion;
 
 use super::{Address, AddressError, ByteSize, LogFormat, Url, UrlError};
@@ -42,7 +41,7 @@ fn trim_value(setting: Arg) -> Arg {
     } else if value_type == TypeId::of::<LogFormat>() {
         setting.value_parser(trimmed(EnumValueParser::<LogFormat>::new()))
     } else if setting.get_id() == "name" || setting.get_id() == "cluster_token" {
-        setting.value_parser(|text: &str| Ok::<_, Infallible>(without_return(text)))
+        setting.value_parser(|text: &str| Ok::<_, !>(without_return(text)))
     } else {
         setting
     }

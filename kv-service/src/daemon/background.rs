@@ -1,6 +1,5 @@
 //! Runs the background tasks of a node.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +12,11 @@ use raft_core::node::NodeHandle;
 use raft_log::Reserve;
 use tokio::time::sleep;
 
-use crate::node::bootstrap::{Newcomer, Superseded, SurvivorSearch, WaitReasonSender, join_cluster};
+use crate::backup::continuous::Archiver;
+use crate::node::bootstrap::{
+    BackupSearch, Newcomer, Superseded, SurvivorSearch, WaitReasonSender, join_cluster,
+};
+use crate::node::data_dir::DataDirectory;
 use crate::node::data_dir::format::follow_cluster_version;
 use crate::node::disk_space;
 use crate::service::cluster::{removal, upgrade};
@@ -27,11 +30,15 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs all tasks. Returns only on discovering that disaster recovery rebuilt the cluster without this node.
 pub(super) fn run(
-    service: Arc<Service>,
-    fs: impl Fs,
+    service: &Arc<Service>,
+    directory: &DataDirectory<impl Fs>,
     log_reserve: Reserve,
     wait_reason: WaitReasonSender,
+    archiver: Option<&Archiver>,
 ) -> BoxFuture<'static, Superseded> {
+    let service = Arc::clone(service);
+    let fs = directory.fs().clone();
+    let earlier_backup = archiver.map(Archiver::earlier_backup_search);
     let Parts { local, connector, forwarder, profile, files, shared, .. } = service.parts();
     let search = SurvivorSearch {
         connector: Arc::clone(connector),
@@ -47,7 +54,7 @@ pub(super) fn run(
         tokio::select! {
             biased;
             ended = search.run() => ended,
-            never = run_tasks(service, fs, log_reserve, wait_reason) => match never {},
+            never = run_tasks(service, fs, log_reserve, wait_reason, earlier_backup) => never,
         }
     })
 }
@@ -57,7 +64,8 @@ async fn run_tasks(
     fs: impl Fs,
     log_reserve: Reserve,
     wait_reason: WaitReasonSender,
-) -> Infallible {
+    earlier_backup: Option<BackupSearch>,
+) -> ! {
     let Parts { node, local, connector, dir, shared, election_timeout, budget, profile, forwarder, .. } =
         service.parts();
     let Shared { clock, leases, watches, health, workers, .. } = shared.clone();
@@ -71,6 +79,7 @@ async fn run_tasks(
                 peers: forwarder.calls.peers().clone(),
                 creates_at_once: profile.bootstraps_immediately,
                 newest_version: profile.bootstrap_version(),
+                earlier_backup,
             };
             join_cluster(newcomer, node.clone(), &wait_reason).await;
         }

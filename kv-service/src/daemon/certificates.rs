@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
-use raft_net::tls::{Identity, Tls, TlsError};
+use raft_net::tls::{Tls, TlsError};
 
+use super::self_signed;
 use crate::config::NetworkConfig;
 use crate::config::listen::{ListenPlan, Port};
 use crate::config::url::DialSchemes;
 
 /// Problems with a node's certificates. Each message names the file and the remedy.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 #[non_exhaustive]
-pub struct CertificateFindings {
+pub(crate) struct CertificateFindings {
     /// Problems that prevent startup, or make clients or peers reject the node.
     pub errors: Vec<String>,
     /// Non-fatal problems: a file could not be checked, or a port accepts connections that the operator may not expect.
@@ -79,13 +79,21 @@ pub(super) fn warn_of_certificate_problems(plan: &ListenPlan, client: Option<&Tl
     }
 }
 
+/// Like [`load`], but keeps a new self-signed certificate once the port's settings have proved valid.
+pub(super) fn load_for_serving(port: &Port) -> Result<Arc<Tls>, TlsError> {
+    let tls = load(port)?;
+    if port.tls.identity.is_some() {
+        return Ok(tls);
+    }
+    self_signed::store_once(port)?;
+    load(port)
+}
+
+/// Changes no file. Without a certificate, uses the self-signed one that was kept, or else a temporary one.
 pub(super) fn load(port: &Port) -> Result<Arc<Tls>, TlsError> {
     let mut options = port.tls.clone();
     if options.identity.is_none() {
-        let created = rcgen::generate_simple_self_signed(["localhost".to_owned()]);
-        let created = created.map_err(|error| TlsError::Options { reason: error.to_string() })?;
-        options.identity =
-            Some(Identity::from_der(created.cert.der().to_vec(), created.signing_key.serialize_der()));
+        options.identity = Some(self_signed::identity(port)?);
     }
-    Ok(Arc::new(Tls::load_with(options)?))
+    Ok(Arc::new(Tls::load(options)?))
 }

@@ -10,14 +10,14 @@ use std::thread;
 use async_trait::async_trait;
 use kv_client::{BoxStream, Client, Connector, Options};
 use raft_net::connector::{Accepted, Listener};
-use raft_net::tls::TlsError;
 use tokio::io::{DuplexStream, duplex};
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Daemon, Ports, RunError, StartError, threads};
-use crate::config::{Address, Config, ExtraSettings, NodeConfig};
-use crate::node::Os;
+use super::launch::{Launch, invalid_settings};
+use super::{Ports, RunError, StartError, threads};
+use crate::config::{Address, Config, Settings, memory};
 use crate::node::network::Network;
+use crate::service::Health;
 
 const STANDALONE_NAME: &str = "embedded";
 
@@ -59,50 +59,46 @@ impl Node {
         let [client, peer] = ["client", "peer"].map(|port| {
             format!("{STANDALONE_NAME}-{port}:1").parse::<Address>().expect("the address is valid")
         });
-        let config = Config::new(STANDALONE_NAME, dir, client, peer.clone(), [peer]);
-        Self::run(config, false).await
+        let mut settings = Settings::new(STANDALONE_NAME, dir, client, peer.clone(), [peer]);
+        // A new node normally waits before bootstrapping, in case an existing cluster contacts it. A node without ports
+        // cannot be contacted, so it skips the wait.
+        settings.create_at_once = true;
+        Self::run(settings, false).await
     }
 
     /// Starts a node like `kvd run`. The node listens on its ports, and can be a member of a
     /// cluster. This method returns before the cluster has a leader.
     ///
+    /// The node has no memory limit unless you set [`Settings::memory_limit`], which counts the whole process.
+    ///
     /// # Errors
-    /// [`StartError`]: the directory or a port cannot be used.
-    pub async fn start(config: Config) -> Result<Self, StartError> {
-        Self::run(config, true).await
+    /// [`StartError`]: the settings are invalid, or the directory or a port cannot be used.
+    pub async fn start(settings: Settings) -> Result<Self, StartError> {
+        Self::run(settings, true).await
     }
 
-    async fn run(config: Config, has_ports: bool) -> Result<Self, StartError> {
-        let mut config = NodeConfig::resolve(config, &ExtraSettings::default());
-        // A new node normally waits before bootstrapping, in case an existing cluster contacts it. A node without ports
-        // cannot be contacted, so it skips the wait.
-        config.membership.bootstraps_immediately = !has_ports;
+    async fn run(settings: Settings, has_ports: bool) -> Result<Self, StartError> {
+        let limit = memory::configured_limit(&settings);
+        let config = Config::resolve(settings, limit).map_err(invalid_settings)?;
         let threads = config.threads;
         let network = Network::new(config.network.encryption.as_ref())?;
         let connector = network.connector();
-        let plan = config.network.plan().map_err(|error| TlsError::Options { reason: error.to_string() })?;
-        let address = config.network.client_address.clone();
         let (clients, incoming) = mpsc::channel(1);
         let (started_tx, started_rx) = oneshot::channel();
         let (stop, stopped) = oneshot::channel::<()>();
         let (exit_tx, exit_rx) = oneshot::channel();
         let serve = async move |workers| {
             let started_daemon = async {
-                let bound = match has_ports {
-                    true => Some(Ports::bind(plan, None).await?.0),
-                    false => None,
-                };
-                let health = bound.as_ref().map(|ports| ports.health.clone()).unwrap_or_default();
-                let (client, peer) =
-                    bound.map_or((None, None), |ports| (Some(ports.client), Some(ports.peer)));
-                let client = Box::new(EmbeddedListener { port: client, incoming: Some(incoming) });
-                let peer = Box::new(EmbeddedListener { port: peer, incoming: None });
-                Daemon::start(&Os, config, Ports { client, peer, network, health }, None, workers).await
+                let mut launch =
+                    if has_ports { Launch::bind(config).await? } else { without_ports(config, network) };
+                let address = launch.config.network.client_address.clone();
+                launch.ports.client = Box::new(EmbeddedListener { port: launch.ports.client, incoming });
+                Ok((launch.start(workers).await?, address))
             };
             match started_daemon.await {
                 Err(error) => drop(started_tx.send(Err(error))),
-                Ok(daemon) => {
-                    drop(started_tx.send(Ok(())));
+                Ok((daemon, address)) => {
+                    drop(started_tx.send(Ok(address)));
                     // `stopped` completes when its sender is dropped: by `Node::stop`, or together
                     // with the `Node`.
                     let result = daemon.serve(async { drop(stopped.await) }).await;
@@ -113,7 +109,8 @@ impl Node {
         };
         let thread = thread::Builder::new().name("kv-node".to_owned());
         thread.spawn(move || threads::block_on(threads, serve)).map_err(StartError::Threads)?;
-        started_rx.await.unwrap_or_else(|_| Err(StartError::Runtime(io::ErrorKind::Other.into())))?;
+        let address =
+            started_rx.await.unwrap_or_else(|_| Err(StartError::Runtime(io::ErrorKind::Other.into())))?;
         Ok(Self { address, clients, connector, stop, exit_rx })
     }
 
@@ -127,7 +124,10 @@ impl Node {
             remote: Arc::clone(&self.connector),
         };
         let client = Client::with_connector([self.address.as_str()], Options::default(), dialer);
-        client.expect("there is an endpoint")
+        let client = client.expect("there is an endpoint");
+        // With certificates for each port, the client may be unable to reach another member that leads.
+        client.allow_relays();
+        client
     }
 
     /// Stops the node, and waits until it has stopped. A leader first transfers leadership.
@@ -166,30 +166,33 @@ impl Connector for Dialer {
     }
 }
 
+fn without_ports(config: Config, network: Network) -> Launch {
+    let ports =
+        Ports { client: Box::new(NoPort), peer: Box::new(NoPort), network, health: Health::default() };
+    Launch { config, ports, metrics: None, sockets: Vec::new() }
+}
+
+struct NoPort;
+
+#[async_trait]
+impl Listener for NoPort {
+    async fn accept(&mut self) -> io::Result<Accepted> {
+        pending().await
+    }
+}
+
 /// A listener that accepts both in-memory streams from this program and connections to a network port.
 struct EmbeddedListener {
-    port: Option<Box<dyn Listener>>,
-    incoming: Option<mpsc::Receiver<DuplexStream>>,
+    port: Box<dyn Listener>,
+    incoming: mpsc::Receiver<DuplexStream>,
 }
 
 #[async_trait]
 impl Listener for EmbeddedListener {
     async fn accept(&mut self) -> io::Result<Accepted> {
-        let in_memory = async {
-            match &mut self.incoming {
-                Some(incoming) => incoming.recv().await,
-                None => None,
-            }
-        };
-        let from_port = async {
-            match &mut self.port {
-                Some(port) => port.accept().await,
-                None => pending().await,
-            }
-        };
         tokio::select! {
-            Some(stream) = in_memory => Ok(Accepted::new(stream, "this program".to_owned())),
-            accepted = from_port => accepted,
+            Some(stream) = self.incoming.recv() => Ok(Accepted::new(stream, "this program".to_owned())),
+            accepted = self.port.accept() => accepted,
         }
     }
 }

@@ -8,9 +8,8 @@ use tokio::task::JoinError;
 
 use super::recovery::RecoverError;
 use crate::backup::{BackupError, salvage};
-use crate::config::ListenError;
 use crate::node::StartError;
-use crate::node::data_dir::FolderError;
+use crate::node::data_dir::DataDirError;
 use crate::node::layout::Contents;
 use crate::node::remedies::RemedyTexts;
 
@@ -21,9 +20,6 @@ pub enum RunError {
     /// The node could not start.
     #[error("cannot start: {0}")]
     Start(#[source] Box<StartError>),
-    /// The listen settings are invalid.
-    #[error("cannot start: {0}")]
-    Listen(#[from] ListenError),
     /// The node stopped to preserve Raft safety. [`Halt`] contains the cause.
     #[error("stopped: {0}")]
     Halted(#[from] Halt),
@@ -59,7 +55,7 @@ pub(crate) fn explain(
                 (_, Some(RecoverError::NoNode { path })) => format!("{}: the log is missing", path.display()),
                 _ => message,
             };
-            format!("{}. {}", FolderError::without_advice(problem), salvage::advice(dir))
+            format!("{}. {}", DataDirError::without_advice(problem), salvage::advice(dir))
         }
         _ => message,
     }
@@ -69,7 +65,7 @@ fn is_corruption(error: &(dyn Error + 'static)) -> bool {
     use raft_core::StartError::{DamagedAlone, SnapshotNotInLog, TermLost};
     if let Some(RunError::Start(start)) = error.downcast_ref() {
         return match &**start {
-            StartError::Folder(dir_error) => dir_error.is_corruption(),
+            StartError::DataDir(dir_error) => dir_error.is_corruption(),
             StartError::Node(DamagedAlone { .. } | SnapshotNotInLog { .. } | TermLost { .. }) => true,
             _ => false,
         };
@@ -81,14 +77,14 @@ fn is_corruption(error: &(dyn Error + 'static)) -> bool {
 
 fn with_remedies(error: &(dyn Error + 'static), remedies: &'static RemedyTexts) -> String {
     if let Some(RunError::Start(start)) = error.downcast_ref()
-        && let StartError::Folder(dir_error) = &**start
+        && let StartError::DataDir(dir_error) = &**start
     {
         return format!("cannot start: {}", dir_error.explain(remedies));
     }
-    if let Some(RecoverError::Folder(dir_error)) = error.downcast_ref() {
+    if let Some(RecoverError::DataDir(dir_error)) = error.downcast_ref() {
         return dir_error.explain(remedies);
     }
-    if let Some(BackupError::Folder(dir_error)) = error.downcast_ref() {
+    if let Some(BackupError::DataDir(dir_error)) = error.downcast_ref() {
         return dir_error.explain(remedies);
     }
     error.to_string()

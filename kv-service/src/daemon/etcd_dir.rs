@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use super::probes::ProbeResponder;
 use super::{CertificateFindings, Ports, StartError, certificates};
-use crate::config::NodeConfig;
+use crate::config::Config;
 use crate::config::listen::ListenPlan;
 use crate::node::layout::{self, Contents};
 use crate::server::startup;
@@ -23,7 +23,7 @@ use crate::takeover::preflight::{Preflight, PreflightError};
 ///
 /// # Errors
 /// Fails if the takeover would be refused.
-pub(crate) fn check_takeover(config: &NodeConfig) -> Result<Option<String>> {
+pub(crate) fn check_takeover(config: &Config) -> Result<Option<String>> {
     if !config.startup.etcd_layout || Contents::detect(&config.dir) != Contents::Etcd {
         return Ok(None);
     }
@@ -43,7 +43,7 @@ pub(crate) fn check_takeover(config: &NodeConfig) -> Result<Option<String>> {
 }
 
 /// Performs a dry run of the takeover with these settings.
-pub(crate) fn preflight(config: &NodeConfig, progress: &dyn Fn(&str)) -> Result<(), PreflightError> {
+pub(crate) fn preflight(config: &Config, progress: &dyn Fn(&str)) -> Result<(), PreflightError> {
     let dir = &config.dir;
     match Contents::detect(dir) {
         Contents::Etcd => {}
@@ -86,7 +86,7 @@ pub(crate) fn preflight(config: &NodeConfig, progress: &dyn Fn(&str)) -> Result<
 
 /// Replaces the join URLs with the peer URLs recorded in etcd's data, to find out which members use TLS.
 /// `--initial-cluster` may be outdated, because etcd ignores it after its first start.
-pub(super) fn use_recorded_urls(plan: &mut ListenPlan, config: &NodeConfig) {
+pub(super) fn use_recorded_urls(plan: &mut ListenPlan, config: &Config) {
     if config.startup.etcd_layout
         && let Some(recorded) = takeover::recorded_urls(&config.takeover())
     {
@@ -96,7 +96,7 @@ pub(super) fn use_recorded_urls(plan: &mut ListenPlan, config: &NodeConfig) {
 
 /// Takes over etcd's data, answering health probes meanwhile, or sets up the layout of a new directory.
 pub(super) async fn prepare(
-    config: &NodeConfig,
+    config: &Config,
     ports: &mut Ports,
     metrics: &mut Option<Box<dyn Listener>>,
 ) -> Result<(), StartError> {

@@ -1,6 +1,5 @@
 //! Emits the etcd log lines that scripts and test harnesses wait for. Their text and fields must match etcd's.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,14 +34,14 @@ pub(super) fn log_listening(sockets: &[Socket]) {
 pub(super) async fn log_when_ready(service: &Arc<Service>, sockets: &[Socket]) {
     tokio::select! {
         _ = service.health().wait_for(|condition| condition.has_caught_up) => {}
-        never = report_mismatch(service) => match never {},
+        never = report_mismatch(service) => never,
     }
     log_ready(sockets);
 }
 
 /// Periodically logs a warning if nodes of another cluster answer at half or more of the member addresses, and no peer
 /// of this cluster answers. This cluster then cannot form a quorum.
-async fn report_mismatch(service: &Arc<Service>) -> Infallible {
+async fn report_mismatch(service: &Arc<Service>) -> ! {
     loop {
         sleep(MISMATCH_CHECK_INTERVAL).await;
         let mut greetings = JoinSet::new();

@@ -13,11 +13,8 @@ use raft_core::block::{Block, EntryKind};
 use raft_core::fs::Fs;
 
 use crate::node::data_dir::format::FORMAT_AT_START;
-use crate::node::data_dir::{DataDirectory, FolderError, LOG, SNAPSHOTS};
+use crate::node::data_dir::{DataDirError, DataDirectory, LOG, SNAPSHOTS};
 use crate::store::format_0;
-
-/// The oldest peer protocol version that guarantees support for both format 0 and the current format.
-const READS_BOTH_FORMATS: u16 = 2;
 
 /// The format of a data directory, as found at startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +27,7 @@ pub(super) struct Migration {
 
 impl Migration {
     /// Examines the directory without changing it.
-    pub(super) fn detect<F: Fs>(directory: &DataDirectory<F>) -> Result<Self, FolderError> {
+    pub(super) fn detect<F: Fs>(directory: &DataDirectory<F>) -> Result<Self, DataDirError> {
         let markers = directory.formats()?;
         let is_complete = markers.contains(&FORMAT_AT_START);
         let has_format_0 = markers.contains(&0) || markers.is_empty() && contains_format_0(directory);
@@ -38,28 +35,15 @@ impl Migration {
     }
 
     /// Writes the format markers. Call this before the node writes an entry.
-    pub(super) fn complete<F: Fs>(self, directory: &DataDirectory<F>) -> Result<(), FolderError> {
+    pub(super) fn complete<F: Fs>(self, directory: &DataDirectory<F>) -> Result<(), DataDirError> {
         if self.is_complete {
             return Ok(());
         }
         if self.has_format_0 {
             directory.add_format(0)?;
-            tracing::warn!(
-                "migrated the data directory from format 0: older releases can no longer use it, and this node works \
-                 only with members that run this version of kvd or a later one"
-            );
+            tracing::warn!("migrated the data directory from format 0: release 0.1.0 can no longer use it");
         }
         directory.add_format(FORMAT_AT_START)
-    }
-
-    /// Returns transport options that reject older releases if the log may mix both formats. Those releases would halt
-    /// on such a log.
-    pub(super) fn transport_options(self) -> raft_net::ExtraOptions {
-        let mut options = raft_net::ExtraOptions::default();
-        if self.has_format_0 {
-            options.oldest_protocol = READS_BOTH_FORMATS;
-        }
-        options
     }
 }
 

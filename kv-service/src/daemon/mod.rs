@@ -9,12 +9,14 @@
 mod access_file;
 mod background;
 mod certificates;
-mod compat;
 mod descriptors;
+mod early_load;
 pub(crate) mod embedded;
 mod error;
 mod etcd_dir;
 mod etcd_lines;
+mod first_start;
+mod launch;
 mod migration;
 mod notify;
 mod opening;
@@ -23,6 +25,7 @@ mod ports;
 mod preload;
 mod probes;
 pub(crate) mod recovery;
+mod self_signed;
 mod signals;
 mod threads;
 
@@ -39,23 +42,21 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 pub use crate::node::StartError;
-pub use crate::node::data_dir::FolderError;
-#[doc(hidden)]
-pub use certificates::CertificateFindings;
-pub use compat::{run, run_with};
+pub use crate::node::data_dir::DataDirError;
+pub(crate) use certificates::CertificateFindings;
 pub use error::RunError;
 pub(crate) use error::explain;
 pub(crate) use etcd_dir::{check_takeover, preflight};
 
 use crate::backup::continuous::{Archiver, BackupHost};
-use crate::config::{BackupConfig, NodeConfig, PolicyConfig, port_zero};
+use crate::config::{BackupConfig, Config, PolicyConfig, Settings, memory};
 use crate::limits::QUIET_START_TIME;
 use crate::memory::{Limit, Memory};
 use crate::node::bootstrap::{Introduction, LONE_FOUNDER_WAIT, Superseded, WaitReasonSender};
 use crate::node::data_dir::DataDirectory;
 use crate::node::proposals::Tags;
 use crate::node::wiring::{NodeParts, RunningNode, transfer_leadership};
-use crate::node::{Os, calls, peer_records};
+use crate::node::{calls, peer_records};
 use crate::server::{Monitoring, Policy, Server, ServerContext, await_candidate_removal, startup};
 use crate::service::{self, Budget, Health, Service, Shared};
 use crate::store::journal::{Journal, MAX_JOURNAL_BYTES};
@@ -66,6 +67,7 @@ use crate::tasks::notifier::{MAX_RETAINED_BYTES, Notifier};
 use crate::tasks::retention::Quota;
 use crate::tasks::workers::Workers;
 use descriptors::ConnectionLimits;
+use launch::Launch;
 use notify::{State, Supervisor};
 use opening::PreparedNode;
 pub(crate) use ports::Ports;
@@ -75,38 +77,33 @@ use signals::Signals;
 /// The maximum time to wait until the clients have received their last responses.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Runs a node until the process receives SIGTERM or SIGINT.
-pub(crate) fn run_node(mut config: NodeConfig) -> Result<(), RunError> {
+/// Runs a node until the process receives SIGTERM or SIGINT. A second signal ends the process immediately.
+///
+/// # Errors
+/// [`RunError`] if the settings are invalid, or if the node could not start or had to stop.
+pub fn run(settings: Settings) -> Result<(), RunError> {
+    let limit = memory::limit(&settings);
+    run_node(Config::resolve(settings, limit).map_err(launch::invalid_settings)?)
+}
+
+pub(crate) fn run_node(config: Config) -> Result<(), RunError> {
     let etcd_mode = config.membership.follows_etcd_rules;
-    let has_etcd_directory = config.startup.etcd_layout;
     threads::block_on(config.threads, async |workers| {
         let mut signals = Signals::new().map_err(StartError::Signals)?;
         descriptors::raise_limit();
-        let mut plan = config.network.plan()?;
-        etcd_dir::use_recorded_urls(&mut plan, &config);
-        let (mut ports, mut metrics, sockets) = Ports::bind(plan, config.network.socket_mode).await?;
-        port_zero::resolve(&mut config, &sockets);
+        let launch = Launch::bind(config).await?;
+        let sockets = launch.sockets.clone();
         if etcd_mode {
             etcd_lines::log_listening(&sockets);
         }
-        let dir = config.dir.clone();
-        let start = async {
-            if has_etcd_directory {
-                etcd_dir::prepare(&config, &mut ports, &mut metrics).await?;
-            }
-            Daemon::start(&Os, config, ports, metrics, workers).await
-        };
         // Handle signals during startup too, because a new node can wait for its peers indefinitely.
         let daemon = tokio::select! {
-            started = start => started?,
+            started = launch.start(workers) => started?,
             signal = signals.next() => {
                 tracing::info!("{signal}: stopped during startup");
                 return Ok(());
             }
         };
-        if has_etcd_directory {
-            etcd_dir::mark_initialised(&dir);
-        }
         let (supervisor, node) = (Supervisor::from_environment(), daemon.node.clone());
         let service = Arc::clone(&daemon.service);
         let stop = async {
@@ -128,7 +125,7 @@ pub(crate) fn run_node(mut config: NodeConfig) -> Result<(), RunError> {
         };
         tokio::select! {
             result = daemon.serve(stop) => result,
-            never = supervised => match never {},
+            never = supervised => never,
         }
     })
 }
@@ -158,7 +155,7 @@ pub(crate) struct Daemon<F: Fs = StdFs> {
 
 fn shared_state(
     host: &impl BackupHost,
-    config: &NodeConfig,
+    config: &Config,
     journal: Option<&Journal>,
     (access, memory): (SharedAccess, &Memory),
     health: Health,
@@ -172,7 +169,7 @@ fn shared_state(
     Shared { clock, quota, watches, access, activity, health, workers, ..Shared::default() }
 }
 
-fn new_journal(host: &impl BackupHost, config: &NodeConfig, memory: &Memory) -> Journal {
+fn new_journal(host: &impl BackupHost, config: &Config, memory: &Memory) -> Journal {
     let clock = WallClock::new(host.system_clock(), host.clock());
     let journal =
         Journal::new(clock).with_max_bytes(Limit::cap_buffer(config.memory.limit, MAX_JOURNAL_BYTES, 8));
@@ -182,7 +179,7 @@ fn new_journal(host: &impl BackupHost, config: &NodeConfig, memory: &Memory) -> 
 
 /// Starts memory monitoring. Call this before loading the store.
 fn start_memory(
-    config: &mut NodeConfig,
+    config: &mut Config,
     data_dir: &Path,
     workers: &Workers,
 ) -> Result<(Arc<Budget>, Arc<Memory>), StartError> {
@@ -214,7 +211,7 @@ fn start_archiver<H: BackupHost>(
 }
 
 fn probe_responder(
-    config: &NodeConfig,
+    config: &Config,
     wait_reason: &WaitReasonSender,
     limits: ConnectionLimits,
 ) -> ProbeResponder {
@@ -240,7 +237,7 @@ fn new_server(
 impl<F: Fs> Daemon<F> {
     pub(crate) async fn start(
         host: &impl BackupHost<Fs = F>,
-        mut config: NodeConfig,
+        mut config: Config,
         mut ports: Ports,
         mut metrics: Option<Box<dyn Listener>>,
         workers: Workers,
@@ -273,7 +270,7 @@ impl<F: Fs> Daemon<F> {
         let store = shared_store(&shared).with_journal(journal.clone()).with_preloaded(preloaded);
         let tags = Tags::new(host.seed());
         let RunningNode { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
-            node_parts.start(host, store, service::tag_observers(&tags))?;
+            node_parts.start(host, store, service::tag_observers(&tags), early_load::wrap(&memory))?;
         let archiver = start_archiver(host, &directory, config.backup.zip(journal), &node, &shared);
         let stopping = watch::Sender::new(false);
         let service = Arc::new(Service::new(service::Parts {
@@ -304,7 +301,7 @@ impl<F: Fs> Daemon<F> {
         }));
         let server = new_server(&service, probes.hand_over(ports.client, metrics), limits, config.policy);
         let peers = calls::Server::start(streams, Arc::clone(&service));
-        let background = background::run(service.clone(), directory.fs().clone(), log_reserve, wait_reason);
+        let background = background::run(&service, &directory, log_reserve, wait_reason, archiver.as_ref());
         let daemon = Self { node, task, server, stopping, service, background, peers, archiver, directory };
         daemon.await_bootstrap().await
     }

@@ -5,7 +5,6 @@
 //! answered a status request, so a hung loop causes a restart. A slow disk or quorum loss does not, because the loop
 //! never blocks on the disk or on another node.
 
-use std::convert::Infallible;
 use std::env;
 use std::ffi::OsStr;
 use std::future::pending;
@@ -61,8 +60,8 @@ impl Supervisor {
 
     /// Sends `WATCHDOG=1` periodically, provided that `is_responsive` returns `true`. That callback should wait for a response
     /// from the consensus loop, and return `false` if the node has stopped.
-    pub(super) async fn run_watchdog(&self, is_responsive: impl AsyncFn() -> bool) -> Infallible {
-        let Some(watchdog) = self.watchdog else { return pending().await };
+    pub(super) async fn run_watchdog(&self, is_responsive: impl AsyncFn() -> bool) -> ! {
+        let Some(watchdog) = self.watchdog else { pending().await };
         let mut ticks = interval(watchdog);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {

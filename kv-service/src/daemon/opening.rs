@@ -5,6 +5,7 @@
 //! 3. Load and verify the newest snapshot, open the log, and check with the other members that this node may still run.
 //! 4. Record the directory's format, and complete a pending recovery.
 //! 5. Finish loading the store, if step 3 could not.
+//! 6. At the first start after a restore, check that no other cluster runs in this node's place.
 //!
 //! Step 4 is irreversible, so it comes after the checks in step 3. The only changes that step 3 can make are crash repair
 //! and a marker recording that the cluster was recovered without this node.
@@ -22,13 +23,13 @@ use raft_net::connector::{Connector, Listener};
 use super::migration::Migration;
 use super::plan::{Flag, Load, Plan, PlanInputs};
 use super::preload::Preload;
-use super::{StartError, access_file, recovery};
-use crate::config::{MembershipConfig, NodeConfig, Url};
+use super::{StartError, access_file, first_start, recovery};
+use crate::config::{Config, MembershipConfig, Url};
 use crate::membership::newcomer::StartingNode;
 use crate::membership::roster::{self, Details};
 use crate::memory::Memory;
-use crate::node::bootstrap::{self, WaitReasonSender};
-use crate::node::data_dir::{DataDirectory, FlagMarker, FolderError, Opened, Peers};
+use crate::node::bootstrap::{self, Rules, WaitReasonSender};
+use crate::node::data_dir::{DataDirError, DataDirectory, FlagMarker, Opened, Peers};
 use crate::node::network::Network;
 use crate::node::{Host, promise};
 use crate::store::{Preloaded, SharedAccess};
@@ -51,7 +52,7 @@ impl<F: Fs> PreparedNode<F> {
     /// May wait indefinitely for other nodes or for memory.
     pub(super) async fn prepare(
         host: &impl Host<Fs = F>,
-        config: &NodeConfig,
+        config: &Config,
         data_dir: &Path,
         (network, peer_listener): (&Network, &mut dyn Listener),
         sinks: &Sinks,
@@ -59,20 +60,25 @@ impl<F: Fs> PreparedNode<F> {
     ) -> Result<Self, StartError> {
         let directory = host.lock(data_dir)?;
         let connector = &network.connector();
+        let remedies = config.membership.remedies();
+        first_start::check_refusal(&directory, remedies)?;
         let plan = plan_and_recover(host, &directory, config, connector).await?;
 
-        let NodeConfig { log, raft, membership: profile, .. } = config;
+        let Config { log, raft, membership: profile, .. } = config;
         let starting_node = StartingNode {
             directory: &directory,
             log,
             profile,
             connector,
-            listener: peer_listener,
+            listener: &mut *peer_listener,
             wait_reason,
         };
         starting_node.prepare(|id| local_identity(config, id, None)).await?;
 
-        reject_foreign_directory(&directory, config, profile, connector).await?;
+        let mut rules = profile.rules();
+        // Step 6 checks a restored node instead, and remembers its refusal.
+        rules.checks_listed_cluster &= !directory.has_marker(FlagMarker::RestorePending)?;
+        reject_foreign_directory(&directory, config, rules, connector).await?;
         let migration = Migration::detect(&directory)?;
         let mut preload = match plan.load {
             Load::Early => Preload::start(&directory, memory),
@@ -87,9 +93,8 @@ impl<F: Fs> PreparedNode<F> {
         if let Some((connectors, members)) = network.per_member.as_ref().zip(members) {
             connectors.follow(&Arc::new(members.clone()));
         }
-        let remedies = profile.remedies();
         let ancestors =
-            bootstrap::resume(&directory, members, &mut local, profile.rules(), remedies, connector).await?;
+            bootstrap::resume(&directory, members, &mut local, rules, remedies, connector).await?;
 
         migration.complete(&directory)?;
         if plan.load == Load::AfterRecovery {
@@ -104,10 +109,13 @@ impl<F: Fs> PreparedNode<F> {
         promise::wait_out_previous_lease(&directory.side_files(), &config.raft).await;
         let mut profile = profile.clone();
         profile.has_moved = has_moved(&opened, &local, &profile);
-        let transport = transport_options(config, migration, network);
+        let transport = transport_options(config, network);
         warn_of_scheme_mismatch(members, local.node_id, transport.addresses_need_certificate);
-        let access = access_file::load(directory.side_files(), &opened.recovered);
+        let access =
+            access_file::load(directory.side_files(), &opened.recovered, config.service.initial_root.clone());
         let preloaded = preload.finish(&directory, &opened, memory, wait_reason).await;
+        first_start::await_turn(&directory, &local, (&**connector, peer_listener), config, wait_reason)
+            .await?;
         Ok(Self { directory, opened, local, profile, transport, ancestors, access, preloaded })
     }
 }
@@ -116,7 +124,7 @@ impl<F: Fs> PreparedNode<F> {
 async fn plan_and_recover<F: Fs>(
     host: &impl Host<Fs = F>,
     directory: &DataDirectory<F>,
-    config: &NodeConfig,
+    config: &Config,
     connector: &Arc<dyn Connector>,
 ) -> Result<Plan, StartError> {
     if !config.startup.others_are_lost {
@@ -132,7 +140,7 @@ async fn plan_and_recover<F: Fs>(
 }
 
 /// Collects the facts for the plan, without changing the directory.
-fn inspect(directory: &DataDirectory<impl Fs>, config: &NodeConfig) -> Result<PlanInputs, FolderError> {
+fn inspect(directory: &DataDirectory<impl Fs>, config: &Config) -> Result<PlanInputs, DataDirError> {
     let force_new_cluster =
         Flag::new(config.startup.force_new_cluster, directory.has_marker(FlagMarker::Forced)?);
     let has_cluster = force_new_cluster == Flag::New
@@ -149,22 +157,22 @@ fn inspect(directory: &DataDirectory<impl Fs>, config: &NodeConfig) -> Result<Pl
     })
 }
 
-fn transport_options(config: &NodeConfig, migration: Migration, network: &Network) -> raft_net::ExtraOptions {
-    let mut options = migration.transport_options();
+fn transport_options(config: &Config, network: &Network) -> raft_net::ExtraOptions {
+    let mut options = raft_net::ExtraOptions::default();
     options.addresses_need_certificate = config.network.advertised().peer.is_encrypted();
     options.connectors.clone_from(&network.per_member);
-    options.further_addresses = roster::peer_addresses;
+    options.other_addresses = roster::peer_addresses;
     options
 }
 
 /// Rejects another cluster's data directory (usually a mistyped path) before opening it.
 async fn reject_foreign_directory(
     directory: &DataDirectory<impl Fs>,
-    config: &NodeConfig,
-    profile: &MembershipConfig,
+    config: &Config,
+    rules: Rules,
     connector: &Arc<dyn Connector>,
 ) -> Result<(), StartError> {
-    if !profile.rules().checks_listed_cluster {
+    if !rules.checks_listed_cluster {
         return Ok(());
     }
     let Some((id, cluster_id)) = DataDirectory::identify(directory.fs(), directory.path())? else {
@@ -173,8 +181,8 @@ async fn reject_foreign_directory(
     bootstrap::precheck(
         directory,
         local_identity(config, id, cluster_id),
-        profile.rules(),
-        profile.remedies(),
+        rules,
+        config.membership.remedies(),
         connector,
     )
     .await
@@ -209,7 +217,7 @@ fn warn_of_scheme_mismatch(members: Option<&Configuration>, id: NodeId, is_encry
     }
 }
 
-fn local_identity(config: &NodeConfig, node_id: NodeId, cluster_id: Option<ClusterId>) -> Local {
+fn local_identity(config: &Config, node_id: NodeId, cluster_id: Option<ClusterId>) -> Local {
     Local {
         node_id,
         name: config.name.clone(),
@@ -220,7 +228,7 @@ fn local_identity(config: &NodeConfig, node_id: NodeId, cluster_id: Option<Clust
     }
 }
 
-fn log_startup(config: &NodeConfig, data_dir: &Path, opened: &Opened<impl Fs>, local: &Local) {
+fn log_startup(config: &Config, data_dir: &Path, opened: &Opened<impl Fs>, local: &Local) {
     opened.findings.trace();
     let state = opened.recovered.hard_state;
     let cluster_id =

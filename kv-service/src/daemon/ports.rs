@@ -16,7 +16,7 @@ use raft_net::connector::{Accepted, Connector, Listener, PeerConnector, TcpListe
 use raft_net::tls::{Servers, Tls, TlsConnector, TlsError, TlsListener};
 
 use super::StartError;
-use super::certificates::{load, warn_of_certificate_problems};
+use super::certificates::{load, load_for_serving, warn_of_certificate_problems};
 use crate::config::listen::{ListenPlan, Port};
 use crate::config::port_zero::{Socket, resolve_url};
 use crate::config::url::{DialSchemes, Url};
@@ -43,7 +43,7 @@ impl Ports {
         socket_mode: Option<u32>,
     ) -> Result<(Self, Option<Box<dyn Listener>>, Vec<Socket>), StartError> {
         let mut sockets = Vec::new();
-        let load_if_used = |port: &Port| port.uses_tls.then(|| load(port)).transpose();
+        let load_if_used = |port: &Port| port.uses_tls.then(|| load_for_serving(port)).transpose();
         let (client_tls, peer_tls) = (load_if_used(&plan.client)?, load_if_used(&plan.peer)?);
         warn_of_certificate_problems(&plan, client_tls.as_deref(), peer_tls.as_deref());
         let network = build_network(&plan, peer_tls.clone(), client_tls.clone());

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raft_core::fs::Fs;
 use raft_core::types::EntryId;
-use raft_snapshot::Verification;
+use raft_snapshot::internal::Verification;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
@@ -42,8 +42,9 @@ impl<F: Fs> Preload<F> {
         let (done, result) = oneshot::channel();
         let load = move || {
             let options = raft_snapshot::Options::default();
-            let loaded =
-                raft_snapshot::load_newest(&dir, &fs, options, |body| Preloaded::read(body, &activity));
+            let loaded = raft_snapshot::internal::load_newest(&dir, &fs, options, |body| {
+                Preloaded::read(body, &activity)
+            });
             drop(done.send(loaded));
         };
         // If the thread cannot start, the dropped sender reports a failed load.

@@ -35,8 +35,8 @@ impl ProbeResponder {
         tokio::select! {
             biased;
             output = step => output,
-            never = self.client.serve(client) => match never {},
-            never = metrics => match never {},
+            never = self.client.serve(client) => never,
+            never = metrics => never,
         }
     }
 

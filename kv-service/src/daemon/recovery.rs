@@ -25,7 +25,7 @@ use raft_net::tls::TlsError;
 
 use crate::backup::salvage;
 use crate::node::Address;
-use crate::node::data_dir::{DataDirectory, FolderError, Opened, Peers, error_sinks, superseded_file};
+use crate::node::data_dir::{DataDirError, DataDirectory, Opened, Peers, error_sinks, superseded_file};
 pub(super) use advance::complete;
 pub(super) use force::force_once;
 pub use peer_check::Alive;
@@ -36,7 +36,7 @@ pub use peer_check::Alive;
 pub enum RecoverError {
     /// The data directory cannot be used.
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    DataDir(#[from] DataDirError),
     /// The directory contains no node.
     #[error("data directory {}: contains no node; nothing was changed: correct --dir", path.display())]
     NoNode {
@@ -76,7 +76,7 @@ pub enum RecoverError {
 impl RecoverError {
     pub(super) fn is_corruption(&self) -> bool {
         match self {
-            Self::Folder(directory) => directory.is_corruption(),
+            Self::DataDir(directory) => directory.is_corruption(),
             Self::NoNode { path } => salvage::has_snapshot(path),
             Self::Unfit { source: RecoveryError::Damaged { .. }, .. } => true,
             _ => false,
@@ -90,7 +90,7 @@ fn open_verified<F: Fs>(
     directory: &DataDirectory<F>,
     log: &LogOptions,
     sinks: &Sinks,
-) -> Result<Opened<F>, FolderError> {
+) -> Result<Opened<F>, DataDirError> {
     let mut opened = directory.open(&LogOptions { verify: Verify::All, ..*log }, sinks, Peers::Unknown)?;
     let covered = opened.newest_snapshot().last.index;
     opened.recovered.damaged.retain(|index| *index > covered);

@@ -29,3 +29,6 @@ pub(crate) const CERTIFICATE_WARNING_TIME: Duration = Duration::from_hours(30 * 
 
 /// How often a certificate warning is logged again.
 pub(crate) const CERTIFICATE_REMINDER_INTERVAL: Duration = Duration::from_hours(1);
+
+/// The most client certificates that a node's warnings and metrics name.
+pub(crate) const MAX_NAMED_CLIENT_CERTIFICATES: usize = 20;

@@ -27,6 +27,7 @@ pub(crate) mod shutdown;
 #[cfg(test)]
 mod tests;
 pub(crate) mod top;
+pub(crate) mod watches;
 pub(crate) mod websocket;
 pub(crate) mod windows;
 
@@ -315,7 +316,7 @@ pub(crate) const MAX_INLINE_TXN_PARTS: usize = 256;
 pub(crate) const MAX_INLINE_RESPONSE_BYTES: usize = 256 << 10;
 
 /// The most keys or leases in a lease response that is built inline.
-pub(crate) const MAX_INLINE_LEASE_ITEMS: u64 = 64;
+pub(crate) const MAX_INLINE_LEASE_ITEMS: u64 = 256;
 
 // An expensive connection must hit its own limit before it uses up the round and displaces the others.
 const _: () = assert!(MAX_INLINE_POLL_TIME.as_nanos() < MAX_INLINE_ROUND_TIME.as_nanos());
@@ -344,7 +345,11 @@ pub(crate) const INITIAL_UNPAGED_RESULT_BYTES: usize = 4 << 20;
 pub(crate) const MAX_UNPAGED_RESULT_BYTES: usize = 1 << 30;
 
 /// The maximum number of keys per page when streaming a large range.
-pub(crate) const MAX_RANGE_KEYS_PER_TURN: u32 = 500;
+pub(crate) const MAX_RANGE_KEYS_PER_TURN: usize = 500;
+
+/// The most keys that a worker visits to find the length of a range response. It reads only their metadata, so this takes
+/// about as long as encoding one page.
+pub(crate) const MAX_QUICKLY_MEASURED_KEYS: usize = 4096;
 
 /// Maximum size of a range page, unless it holds a single key. Each reader keeps one page until its client has read it.
 /// The limit is above 80 KiB because the allocator can free buffers that large without involving the thread that
@@ -357,8 +362,9 @@ pub(crate) const FAILED_STEP_BACKOFF: Duration = Duration::from_millis(50);
 /// The maximum number of backups that the node sends at the same time. Each one uses its own thread.
 pub(crate) const MAX_BACKUPS_PER_NODE: usize = 2;
 
-/// Minimum size of a backup chunk, except for the last one.
-pub(crate) const MIN_BACKUP_PART_BYTES: usize = 64 << 10;
+/// The size of a backup chunk, except for the last ones. Each chunk wakes three threads, so it is large, but gRPC clients
+/// refuse messages above 4 MiB by default.
+pub(crate) const BACKUP_CHUNK_BYTES: usize = 512 << 10;
 
 // Unpaginated results may use a quarter of the budget, and the first attempt must fit even the smallest budget.
 const _: () = assert!(INITIAL_UNPAGED_RESULT_BYTES <= BUDGET_RESERVE_BYTES / 4);
@@ -426,43 +432,6 @@ pub(crate) const COPYING_WRITE_PERMITS: PermitLimits = PermitLimits::new(96, 128
 /// Writes that return whole ranges, whose length is unknown until the entry is applied.
 pub(crate) const LARGE_RESULT_PERMITS: PermitLimits = PermitLimits::new(1, 2);
 
-// --- Watches ---
-
-/// How long a watch request may wait for a change. Also bounds how long a disconnected client's request lingers.
-pub(crate) const MAX_WATCH_POLL_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Initial backoff for a watch that is waiting for its client to read earlier responses.
-pub(crate) const MIN_WATCH_BACKOFF: Duration = Duration::from_millis(20);
-
-/// The watch backoff doubles up to this limit.
-pub(crate) const MAX_WATCH_BACKOFF: Duration = Duration::from_secs(1);
-
-/// The maximum number of watches that a stream reads changes for before yielding.
-pub(crate) const MAX_WATCH_READS_PER_TURN: usize = 64;
-
-/// The maximum number of requests from one watch stream that are handled as a batch.
-pub(crate) const MAX_WATCH_REQUESTS_PER_BATCH: usize = 1024;
-
-/// Default interval between progress notifications on an idle watch, if the client requested them.
-pub(crate) const DEFAULT_PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
-
-/// Shorter progress notification intervals are raised to this value, as in etcd.
-pub(crate) const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Initial backoff before rechecking whether a requested progress notification can be sent.
-pub(crate) const MIN_PROGRESS_BACKOFF: Duration = Duration::from_millis(10);
-
-/// Limit for the progress backoff. The backoff grows with the request's age, because a watch on a future revision can
-/// delay the notification indefinitely.
-pub(crate) const MAX_PROGRESS_BACKOFF: Duration = Duration::from_secs(1);
-
-/// Streams with at most this many watches also check after every step whether they can report progress. The check visits
-/// every watch in the stream.
-pub(crate) const MAX_EAGER_PROGRESS_WATCHES: usize = 64;
-
-// `clamp` panics otherwise.
-const _: () = assert!(MIN_PROGRESS_BACKOFF.as_nanos() <= MAX_PROGRESS_BACKOFF.as_nanos());
-
 // --- Leases ---
 
 /// Generated lease IDs have 14 digits, because some JSON libraries, such as Lua's, preserve no more.
@@ -486,7 +455,7 @@ pub(crate) const MAX_WAITING_RENEWALS_PER_STREAM: usize = 8 * MAX_RENEWALS_PER_B
 /// The delay before the next attempt to renew a lease.
 pub(crate) const RENEWAL_BACKOFF: Duration = Duration::from_millis(5);
 
-/// The maximum number of leases in a response.
+/// The maximum number of leases in a response. Only the last page is shorter.
 pub(crate) const MAX_LEASES_PER_PAGE: usize = 30_000;
 
 /// A page of a lease's keys is full once the keys reach this total size.

@@ -107,7 +107,7 @@ impl<F: Fs> StartingNode<'_, F> {
         tokio::select! {
             biased;
             decided = decided => decided,
-            never = answer_greetings(self.listener, local) => match never {},
+            never = answer_greetings(self.listener, local, |_| {}) => never,
         }
     }
 }

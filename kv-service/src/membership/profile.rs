@@ -28,7 +28,13 @@ impl MembershipConfig {
     }
 
     pub(crate) const fn rules(&self) -> Rules {
-        if self.follows_etcd_rules { Rules::ETCD } else { Rules::KVD }
+        if self.follows_etcd_rules {
+            Rules::ETCD
+        } else if self.has_machines {
+            Rules::MACHINES
+        } else {
+            Rules::KVD
+        }
     }
 
     pub(crate) const fn remedies(&self) -> &'static RemedyTexts {

@@ -24,7 +24,7 @@ use crate::INITIAL_CLUSTER_VERSION;
 use crate::node::StartError;
 use crate::node::bootstrap::{Contacts, Decision, Directory, Introduction, Statement};
 use crate::node::data_dir::populate::{PopulateError, write_first_snapshot};
-use crate::node::data_dir::{DataDirectory, FolderError, Peers, error_sinks};
+use crate::node::data_dir::{DataDirError, DataDirectory, Peers, error_sinks};
 
 /// The term of the snapshot and the initial configuration. This term never has a leader.
 pub(crate) const TERM: Term = Term(1);
@@ -74,11 +74,11 @@ fn cluster_id_write(cluster_id: ClusterId) -> Write {
 }
 
 impl Seed {
-    pub(crate) fn write<F: Fs>(&self, directory: &DataDirectory<F>) -> Result<(), FolderError> {
+    pub(crate) fn write<F: Fs>(&self, directory: &DataDirectory<F>) -> Result<(), DataDirError> {
         directory.write_seed(&postcard::to_stdvec(self).expect("strings always serialize"))
     }
 
-    pub(super) fn read<F: Fs>(directory: &DataDirectory<F>) -> Result<Option<Self>, FolderError> {
+    pub(super) fn read<F: Fs>(directory: &DataDirectory<F>) -> Result<Option<Self>, DataDirError> {
         directory.read_seed(|bytes| postcard::from_bytes(bytes).ok())
     }
 

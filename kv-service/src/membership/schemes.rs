@@ -4,9 +4,10 @@
 //! address. Only `member update` can change that; an announced address or a command-line flag cannot.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use async_trait::async_trait;
+use parking_lot::{Mutex, MutexGuard};
 use raft_core::configuration::{Configuration, Member};
 use raft_core::types::NodeId;
 use raft_net::PeerConnectors;
@@ -59,8 +60,7 @@ impl Schemes {
     }
 
     fn members(&self) -> MutexGuard<'_, Option<Arc<Configuration>>> {
-        // A panic never leaves the value invalid, so a poisoned lock is safe to use.
-        self.members.lock().unwrap_or_else(PoisonError::into_inner)
+        self.members.lock()
     }
 }
 

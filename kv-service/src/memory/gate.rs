@@ -75,7 +75,7 @@ impl Gate {
             return Some(GrowthPermit::NONE);
         }
         let add = |admitted| (admitted < allowed).then_some(admitted + bytes);
-        self.admitted.fetch_update(Relaxed, Relaxed, add).ok()?;
+        self.admitted.try_update(Relaxed, Relaxed, add).ok()?;
         Some(GrowthPermit(Some((Arc::clone(self), bytes))))
     }
 

@@ -36,9 +36,10 @@ use std::fmt::Debug;
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::thread::Thread;
 
+use parking_lot::RwLock;
 use raft_core::metrics::Counter;
 use raft_core::types::NodeId;
 use tokio::sync::{Mutex, watch};
@@ -202,7 +203,7 @@ impl Memory {
 
     fn read(&self) -> Option<Reading> {
         let limit = self.limit()?;
-        let external = *self.external.read().unwrap_or_else(PoisonError::into_inner);
+        let external = *self.external.read();
         let connections = self.clients.connections();
         Some(Reading {
             limit,
@@ -229,7 +230,7 @@ impl Memory {
     }
 
     fn plan(&self) -> Option<MemoryPlan> {
-        *self.plan.read().unwrap_or_else(PoisonError::into_inner)
+        *self.plan.read()
     }
 
     pub(crate) fn admits_connections(&self) -> bool {

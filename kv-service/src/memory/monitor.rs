@@ -2,8 +2,8 @@
 //! limit. Being a dedicated thread, it keeps running while the node loads a snapshot or applies a slow entry.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, PoisonError};
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
@@ -95,7 +95,7 @@ impl Monitor {
         if let Some(journal) = memory.journal.get() {
             journal.allow(plan.for_journal);
         }
-        *memory.plan.write().unwrap_or_else(PoisonError::into_inner) = Some(plan);
+        *memory.plan.write() = Some(plan);
         memory.clients.limit_to(plan.for_clients, plan.level == MemoryLevel::Exhausted);
         if plan.evicts_stalled_clients {
             memory.clients.evict_stalled();
@@ -137,6 +137,6 @@ impl Monitor {
                 slack -= covered;
             }
         }
-        *memory.external.write().unwrap_or_else(PoisonError::into_inner) = external;
+        *memory.external.write() = external;
     }
 }

@@ -3,11 +3,11 @@
 //! Each round frees what it can before it updates the node's capacity, so reclaimable memory never makes a node refuse
 //! writes.
 
-use std::convert::Infallible;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use raft_core::node::{Consistency, NodeHandle};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
@@ -57,9 +57,9 @@ struct Reclaimer {
 
 impl Memory {
     /// Must run on the consensus thread, whose heap holds the keys.
-    pub(crate) async fn reclaim(&self, node: &NodeHandle<Store>) -> Infallible {
+    pub(crate) async fn reclaim(&self, node: &NodeHandle<Store>) -> ! {
         if self.source.is_none() {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
         let now = Instant::now();
         let mut reclaimer = Reclaimer {
@@ -114,7 +114,7 @@ impl Memory {
         loop {
             let plan = Arc::clone(&plan);
             let step = move |store: &mut Store| {
-                let mut plan = plan.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut plan = plan.lock();
                 (store.relocate(&mut plan), plan.is_done())
             };
             if let Some((bytes, is_done)) = node.maintain(step).await {
@@ -235,7 +235,7 @@ impl Reclaimer {
         memory.is_too_small.send_if_modified(|was| std::mem::replace(was, is_too_small) != is_too_small);
         memory.is_under_pressure.store(reading.is_under_pressure(), Relaxed);
         // While a snapshot loads, the published store size does not match the memory in use.
-        if memory.activity.is_restoring.load(Relaxed) {
+        if memory.activity.is_restoring.load(Relaxed) || memory.activity.early_loads.load(Relaxed) > 0 {
             self.below_ceiling_at = now;
             return;
         }

@@ -1,6 +1,6 @@
 //! The kernel's view of this process's memory. `kvctl` needs the measurements too, so they live in kv-client.
 
-pub(crate) use kv_client::system_memory::{
+pub(crate) use kv_client::internal::system_memory::{
     Cgroup, Charges, available, is_on_tmpfs, limit, limit_in, resident,
 };
 

@@ -66,7 +66,7 @@ impl Address {
     }
 
     /// Returns the host without brackets, and the port.
-    fn parts(&self) -> (&str, &str) {
+    pub(crate) fn parts(&self) -> (&str, &str) {
         let (host, port) = self.0.rsplit_once(':').unwrap_or_default();
         (host.trim_matches(['[', ']']), port)
     }

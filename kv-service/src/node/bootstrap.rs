@@ -18,6 +18,7 @@ mod reason;
 mod rules;
 mod survivors;
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,21 +29,25 @@ use raft_core::state_machine::StateMachine;
 use raft_net::connector::Connector;
 use raft_net::{Local, Peers};
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::remedies::RemedyTexts;
-pub(crate) use contacts::{Contacts, GREETING_TIMEOUT, MAX_GREETING_TIMEOUT, Reservation};
+pub(crate) use contacts::{
+    Contacts, GREETING_INTERVAL, GREETING_TIMEOUT, MAX_GREETING_TIMEOUT, Reservation, runs_etcd,
+};
 pub(crate) use decision::{Decision, Directory, Facts, LONE_FOUNDER_WAIT, decide};
 pub(crate) use etcd_peer::etcd_cluster_id;
 pub(crate) use introduction::{Introduction, Statement};
 pub(crate) use member::{precheck, resume};
-pub(crate) use reason::Origin;
-use reason::Reason;
+pub(crate) use reason::{Origin, Reason};
 pub(crate) use rules::Rules;
 pub(crate) use survivors::{RecoveredLearner, Superseded, SurvivorSearch};
 
 /// How often a waiting node repeats the reason in its log.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How often a node that waits beside an earlier cluster's backup looks at its target again.
+const EARLIER_BACKUP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Grace period before reporting an unresponsive peer during a takeover (the in-place migration from etcd). Members
 /// drop connections while they finish converting etcd's data and load the store.
@@ -62,7 +67,12 @@ pub(crate) struct Newcomer {
     pub(crate) creates_at_once: bool,
     /// The highest cluster version at which this node may create a cluster.
     pub(crate) newest_version: u32,
+    pub(crate) earlier_backup: Option<BackupSearch>,
 }
+
+/// Describes the backup of an earlier cluster in the node's backup target, if there is one.
+pub(crate) type BackupSearch =
+    Box<dyn Fn() -> Pin<Box<dyn Future<Output = Option<String>> + Send>> + Send + Sync>;
 
 /// Contacts the listed nodes, and creates a cluster if the decision says so. Returns when this node has created a
 /// cluster, has been contacted by one that lists it, or has stopped.
@@ -71,7 +81,16 @@ pub(crate) async fn join_cluster<M: StateMachine>(
     node: NodeHandle<M>,
     wait_reason: &WaitReasonSender,
 ) {
-    let Newcomer { rules, remedies, local, connector, peers, creates_at_once, newest_version } = newcomer;
+    let Newcomer {
+        rules,
+        remedies,
+        local,
+        connector,
+        peers,
+        creates_at_once,
+        newest_version,
+        mut earlier_backup,
+    } = newcomer;
     let introduction = &Introduction { newest_version, ..Introduction::from_local(&local) };
     let began = Instant::now();
     let mut contacts = Contacts::new(&connector, &local, introduction.others().cloned().collect());
@@ -92,12 +111,23 @@ pub(crate) async fn join_cluster<M: StateMachine>(
             waited: began.elapsed(),
         }) {
             Decision::Wait(reason) => wait_logger.log(reason),
-            Decision::Create(configuration) => create_cluster(&node, configuration).await,
+            Decision::Create(configuration) => match &earlier_backup {
+                None => create_cluster(&node, configuration).await,
+                // The search takes time, so the node decides again afterwards.
+                Some(search) => match search().await {
+                    None => earlier_backup = None,
+                    Some(description) => {
+                        wait_logger.log(Reason::EarlierBackup { description });
+                        sleep(EARLIER_BACKUP_INTERVAL).await;
+                    }
+                },
+            },
             Decision::Run(_) | Decision::Join(_) | Decision::Refuse(_) => {
                 unreachable!("the node is already running")
             }
         }
         tokio::select! {
+            biased;
             joined = observed.wait_for(|observation| observation.cluster_id.is_some()) => {
                 if let Some(cluster_id) = joined.ok().and_then(|observation| observation.cluster_id) {
                     tracing::info!(%cluster_id, "this node has joined a cluster");

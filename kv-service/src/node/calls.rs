@@ -5,7 +5,7 @@
 //! request  head: id | cluster of the caller (postcard) | head of the application    tail: of the application
 //! answer   head: id | `Verdict` (postcard) | head of the application                tail: of the application
 //! ```
-//! From minor version 1 of the peer protocol on, each head ends with the CRC-32 of its tail (little-endian).
+//! Each head ends with the CRC-32 of its tail (little-endian).
 //!
 //! Calls to a peer share a main stream. While that stream is backlogged, calls without a payload use a separate bypass
 //! stream. The transport locates the peer and verifies its id. Callers detect dead connections with pings (call id 0),
@@ -31,14 +31,10 @@ pub(crate) use server::{Handler, Origin, Responder, Server};
 
 const PING: u64 = 0;
 
-/// Marks the last frame of a stream. Older releases ignore it as a ping response.
+/// Marks the last frame of a stream.
 const GOODBYE: ResponsePrefix = (PING, Verdict::Unknown);
 
-/// Marks a keepalive frame, which tells the caller that its data is arriving. A node also sends it first on each peer
-/// stream, to advertise that it accepts a bypass stream.
-///
-/// Releases up to 0.1.4 treat this frame as a ping response and never send it. A caller must not open a bypass stream
-/// to such a release, which would then close the main stream.
+/// Marks a keepalive frame, which tells the caller that its data is arriving.
 const PROGRESS: ResponsePrefix = (PING, Verdict::Done { committed: None });
 
 /// A main stream has a backlog when more than this many payload bytes await a response. Sending them takes half a

@@ -48,14 +48,16 @@ use raft_core::snapshot::{SnapshotMeta, SnapshotView};
 use raft_core::storage::{LogEvent, LogStore, Recovered, SnapshotEvent, SnapshotStore, StoreError, Write};
 use raft_core::types::{ClusterId, EntryId, NodeId};
 use raft_log::{LogOptions, RecoveryReport, SegmentedLog};
-use raft_snapshot::{SnapshotFiles, Verification};
+use raft_snapshot::SnapshotFiles;
+use raft_snapshot::internal::Verification;
 use rand::TryRng;
 use rand::rngs::SysRng;
+use rustix::io::Errno;
 use tokio::task::spawn_blocking;
 
 use super::remedies::AWAIT_SNAPSHOT;
 
-pub use error::FolderError;
+pub use error::DataDirError;
 pub(crate) use error::is_data_loss;
 pub(crate) use format::{FORMAT, recorded_formats};
 pub(crate) use recoveries::{FlagMarker, superseded_file};
@@ -121,7 +123,7 @@ pub(crate) struct Findings {
 impl DataDirectory {
     /// Creates the directory durably if it does not exist, and locks it. A new directory is readable only by its
     /// owner, because the directory holds all values and the key that signs login tokens.
-    pub(crate) fn lock(path: &Path) -> Result<Self, FolderError> {
+    pub(crate) fn lock(path: &Path) -> Result<Self, DataDirError> {
         let is_new = !path.exists();
         let directory = Self::lock_on(StdFs, path)?;
         if is_new && let Err(error) = std::fs::set_permissions(path, PermissionsExt::from_mode(0o700)) {
@@ -140,7 +142,7 @@ impl DataDirectory {
     pub(crate) fn identify(
         fs: &impl Fs,
         path: &Path,
-    ) -> Result<Option<(NodeId, Option<ClusterId>)>, FolderError> {
+    ) -> Result<Option<(NodeId, Option<ClusterId>)>, DataDirError> {
         recorded_formats(fs, path)?;
         let identity = raft_log::identify(&path.join(LOG), fs.clone())?;
         Ok(identity.map(|(node_id, hard_state)| (node_id, hard_state.cluster_id)))
@@ -167,7 +169,7 @@ pub(crate) fn is_locked(path: &Path) -> io::Result<bool> {
 
 impl<F: Fs> DataDirectory<F> {
     /// Like [`lock`](DataDirectory::lock), on any file system. Refuses a directory written by a newer release.
-    pub(crate) fn lock_on(fs: F, path: &Path) -> Result<Self, FolderError> {
+    pub(crate) fn lock_on(fs: F, path: &Path) -> Result<Self, DataDirError> {
         recorded_formats(&fs, path)?;
         make_directory(&fs, path)?;
         let file = path.join(LOCK);
@@ -180,7 +182,14 @@ impl<F: Fs> DataDirectory<F> {
             _ => Err(error),
         });
         let lock = lock.map_err(|source| match source.kind() {
-            io::ErrorKind::WouldBlock => FolderError::InUse { path: path.to_owned() },
+            io::ErrorKind::WouldBlock => DataDirError::InUse { path: path.to_owned() },
+            _ if source.kind() == io::ErrorKind::Unsupported
+                || Errno::from_io_error(&source) == Some(Errno::NOLCK) =>
+            {
+                io_error("lock the file", &file, "choose a --dir on a file system that supports locks")(
+                    source,
+                )
+            }
             _ => io_error("open the lock file", &file, "choose a --dir that this user can write")(source),
         })?;
         Ok(Self { fs, path: path.to_owned(), lock: Arc::new(lock) })
@@ -210,7 +219,7 @@ impl<F: Fs> DataDirectory<F> {
     }
 
     /// Durably creates an empty file, unless the file exists.
-    fn add_empty_file(&self, name: &str) -> Result<(), FolderError> {
+    fn add_empty_file(&self, name: &str) -> Result<(), DataDirError> {
         let path = self.path.join(name);
         match self.fs.create_new(&path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
@@ -225,7 +234,7 @@ impl<F: Fs> DataDirectory<F> {
         options: &LogOptions,
         sinks: &Sinks,
         peers: Peers,
-    ) -> Result<Opened<F>, FolderError> {
+    ) -> Result<Opened<F>, DataDirError> {
         self.open_with(options, sinks, peers, None, None)
     }
 
@@ -237,7 +246,7 @@ impl<F: Fs> DataDirectory<F> {
         sinks: &Sinks,
         peers: Peers,
         verification: Option<Verification<F>>,
-    ) -> Result<Opened<F>, FolderError> {
+    ) -> Result<Opened<F>, DataDirError> {
         let options = *options;
         let raft = raft.clone();
         let sinks = sinks.clone();
@@ -254,10 +263,11 @@ impl<F: Fs> DataDirectory<F> {
         peers: Peers,
         raft: Option<&raft_core::Options>,
         verification: Option<Verification<F>>,
-    ) -> Result<Opened<F>, FolderError> {
+    ) -> Result<Opened<F>, DataDirError> {
         let snapshot_dir = self.path.join(SNAPSHOTS);
         let snapshot_options = raft_snapshot::Options::default();
-        let scan = SnapshotFiles::look_with(&snapshot_dir, self.fs.clone(), snapshot_options, verification)?;
+        let scan =
+            SnapshotFiles::look_verified(&snapshot_dir, self.fs.clone(), snapshot_options, verification)?;
         let newest = scan.latest().map_or(SnapshotMeta::NONE, |info| info.meta.clone());
         let log_path = self.path.join(LOG);
         let options = &self.fit_to_disk(options);
@@ -286,7 +296,7 @@ impl<F: Fs> DataDirectory<F> {
             Ok(opened) => opened,
             Err(source) => {
                 let (source, damaged) = (Box::new(source), corrupt_snapshots(scan));
-                return Err(FolderError::Log { source, damaged });
+                return Err(DataDirError::Log { source, damaged });
             }
         };
         let lost_through = recovered.starts_after(newest.last).then_some(recovered.base);
@@ -310,14 +320,14 @@ impl<F: Fs> DataDirectory<F> {
         disk.map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize) / SEGMENTS_PER_DISK)
     }
 
-    fn snapshot_lost(&self, base: EntryId, scan: raft_snapshot::Findings<F>) -> FolderError {
+    fn snapshot_lost(&self, base: EntryId, scan: raft_snapshot::Findings<F>) -> DataDirError {
         let whole = scan.latest().map_or(EntryId::ZERO, |info| info.meta.last);
-        FolderError::SnapshotLost { path: self.path.clone(), base, whole, damaged: corrupt_snapshots(scan) }
+        DataDirError::SnapshotLost { path: self.path.clone(), base, whole, damaged: corrupt_snapshots(scan) }
     }
 
-    fn log_missing(&self, scan: raft_snapshot::Findings<F>) -> FolderError {
+    fn log_missing(&self, scan: raft_snapshot::Findings<F>) -> DataDirError {
         let whole = scan.latest().map(|info| info.meta.last);
-        FolderError::LogMissing { path: self.path.clone(), whole, damaged: corrupt_snapshots(scan) }
+        DataDirError::LogMissing { path: self.path.clone(), whole, damaged: corrupt_snapshots(scan) }
     }
 }
 
@@ -428,7 +438,7 @@ impl fmt::Display for Findings {
 
 /// Creates the directory and its parents, and fsyncs every ancestor. That includes existing ones, because the process
 /// that created them may have been killed before its fsync.
-fn make_directory<F: Fs>(fs: &F, path: &Path) -> Result<(), FolderError> {
+fn make_directory<F: Fs>(fs: &F, path: &Path) -> Result<(), DataDirError> {
     const REMEDY: &str = "choose a --dir that this user can create or write to";
     fs.create_dir_all(path).map_err(io_error("create the directory", path, REMEDY))?;
     for ancestor in path.ancestors().skip(1) {
@@ -467,7 +477,7 @@ pub(crate) fn error_sinks() -> (Sinks, Receiver<StoreError>) {
     (sinks, errors)
 }
 
-fn generate_node_id() -> Result<NodeId, FolderError> {
+fn generate_node_id() -> Result<NodeId, DataDirError> {
     loop {
         if let Some(id) = NodeId::new(SysRng.try_next_u64()?) {
             return Ok(id);
@@ -479,11 +489,15 @@ fn generate_node_id() -> Result<NodeId, FolderError> {
 ///
 /// # Errors
 /// The operating system cannot provide random numbers.
-pub(crate) fn generate_cluster_id() -> Result<ClusterId, FolderError> {
+pub(crate) fn generate_cluster_id() -> Result<ClusterId, DataDirError> {
     let (high, low) = (SysRng.try_next_u64()?, SysRng.try_next_u64()?);
     Ok(ClusterId(u128::from(high) << 64 | u128::from(low)))
 }
 
-fn io_error(doing: &'static str, path: &Path, advice: &'static str) -> impl FnOnce(io::Error) -> FolderError {
-    move |source| FolderError::Io { doing, path: path.to_owned(), source, advice }
+fn io_error(
+    doing: &'static str,
+    path: &Path,
+    advice: &'static str,
+) -> impl FnOnce(io::Error) -> DataDirError {
+    move |source| DataDirError::Io { doing, path: path.to_owned(), source, advice }
 }

@@ -1,7 +1,7 @@
 //! Checks whether the disk has enough free space for the next snapshot.
 //!
 //! The log can shrink only after a snapshot. So the node reports low disk space early, while the
-//! next snapshot still fits. raft-core calls this state `low_on_room`. A leader that is low on space
+//! next snapshot still fits. raft-core calls this state `low_disk_space`. A leader that is low on space
 //! transfers leadership to a voter with more space. If too few voters have enough space, the
 //! cluster refuses writes that can make the store larger, but accepts deletes. Snapshots then
 //! shorten the log until enough space is free.
@@ -17,7 +17,8 @@ use std::time::Duration;
 use raft_core::fs::Fs;
 use raft_core::node::NodeHandle;
 use raft_core::state_machine::StateMachine;
-use raft_log::{FreeSpace, Reserve};
+use raft_log::Reserve;
+use raft_log::internal::FreeSpace;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
@@ -77,7 +78,7 @@ pub(crate) async fn run<M: StateMachine>(fs: impl Fs, dir: PathBuf, node: NodeHa
         }
         if space.is_low() != was_low {
             report(&dir, space.is_low());
-            node.set_low_on_room(space.is_low()).await;
+            node.set_low_disk_space(space.is_low()).await;
         }
         // Make the log wait only if a snapshot could free space. Otherwise, allow it one more segment at a time, since
         // new entries may make a snapshot worthwhile.

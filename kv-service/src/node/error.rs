@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use raft_core::types::{ClusterId, NodeId};
 
 use super::address::Address;
-use crate::node::data_dir::FolderError;
+use crate::node::data_dir::DataDirError;
 use crate::node::remedies::REJOIN_AFTER_RECOVERY;
 
 /// The reason why a node cannot start. A failed start can create or repair the data directory, but
@@ -57,13 +57,20 @@ pub enum StartError {
         /// The fields that have changed, and what to do.
         reason: String,
     },
+    /// The settings are invalid.
+    #[error("{reason}")]
+    #[non_exhaustive]
+    Settings {
+        /// The setting, by the name of its flag, and what is wrong with it.
+        reason: String,
+    },
     /// The certificates cannot be used.
     #[cfg(feature = "tls")]
     #[error(transparent)]
     Tls(#[from] raft_net::tls::TlsError),
     /// The data directory cannot be used.
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    DataDir(#[from] DataDirError),
     /// The data directory holds etcd data that the node cannot take over, or its layout cannot be created.
     #[error("data directory {reason}")]
     #[non_exhaustive]

@@ -43,6 +43,7 @@ pub(crate) enum ProblemKind {
     /// The leader reports that entries are not committing, or that a member is blocking a version upgrade.
     ClusterStuck,
     CommandTooNew,
+    TaskPanicked,
 }
 
 impl ProblemKind {
@@ -73,6 +74,7 @@ impl ProblemKind {
             Self::SnapshotFails => "snapshot_fails",
             Self::ClusterStuck => "cluster_stuck",
             Self::CommandTooNew => "command_too_new",
+            Self::TaskPanicked => "task_panicked",
         }
     }
 }

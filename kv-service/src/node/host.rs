@@ -9,7 +9,7 @@ use raft_core::storage::{LogStore, SnapshotStore};
 use raft_log::{LogThread, SegmentedLog};
 use raft_snapshot::{SnapshotFiles, SnapshotThread};
 
-use crate::node::data_dir::{DataDirectory, FolderError};
+use crate::node::data_dir::{DataDirError, DataDirectory};
 
 /// Provides a node's disk, threads, clock and randomness.
 pub(crate) trait Host {
@@ -23,7 +23,7 @@ pub(crate) trait Host {
     }
 
     /// Creates the data directory if it does not exist, and locks it.
-    fn lock(&self, dir: &Path) -> Result<DataDirectory<Self::Fs>, FolderError>;
+    fn lock(&self, dir: &Path) -> Result<DataDirectory<Self::Fs>, DataDirError>;
 
     /// Runs the log and the snapshot store in the background.
     fn spawn_stores(
@@ -51,7 +51,7 @@ impl Host for Os {
         super::layout::storage_dir(dir)
     }
 
-    fn lock(&self, dir: &Path) -> Result<DataDirectory, FolderError> {
+    fn lock(&self, dir: &Path) -> Result<DataDirectory, DataDirError> {
         DataDirectory::lock(dir)
     }
 

@@ -8,7 +8,7 @@ use raft_core::types::NodeId;
 use raft_net::PeerConnectors;
 use raft_net::connector::{Connector, Listener, PeerConnector, TcpListener};
 #[cfg(feature = "tls")]
-use raft_net::tls::{Callers, Tls, TlsConnector, TlsError, TlsFiles, TlsListener};
+use raft_net::tls::{Callers, Tls, TlsConnector, TlsError, TlsFiles, TlsListener, TlsOptions};
 use raft_net::{ConnectionError, Local};
 use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
@@ -21,11 +21,10 @@ const PROXY_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How connections are encrypted.
 #[cfg(feature = "tls")]
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(not(feature = "server"), allow(unreachable_pub, reason = "`config` exports it"))]
-pub struct Encryption {
+#[derive(Clone, Debug)]
+pub(crate) struct Encryption {
     /// The certificates and the key.
-    pub files: TlsFiles,
+    pub options: TlsOptions,
     /// Whether clients need a certificate on the client port. The peer port accepts only nodes.
     pub clients: Callers,
 }
@@ -95,8 +94,8 @@ impl Network {
 impl Network {
     /// Reads the certificates, if the node uses TLS.
     pub(crate) fn new(encryption: Option<&Encryption>) -> Result<Self, TlsError> {
-        let Some(Encryption { files, .. }) = encryption else { return Ok(Self::plain()) };
-        let tls = Arc::new(Tls::load(files.clone())?);
+        let Some(Encryption { options, .. }) = encryption else { return Ok(Self::plain()) };
+        let tls = Arc::new(Tls::load(options.clone())?);
         let connector = Arc::new(TlsConnector::new(PeerConnector, Arc::clone(&tls)));
         Ok(Self::with_certificates(connector, Some(tls), None))
     }
@@ -116,7 +115,7 @@ impl Network {
 
     /// The network of a node without a client port.
     pub(crate) fn for_peers(files: Option<TlsFiles>) -> Result<Self, TlsError> {
-        Self::new(files.map(|files| Encryption { files, clients: Callers::Nodes }).as_ref())
+        Self::new(files.map(|files| Encryption { options: files.into(), clients: Callers::Nodes }).as_ref())
     }
 }
 

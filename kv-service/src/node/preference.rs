@@ -58,6 +58,9 @@ pub(crate) enum Obstacle {
     Partitioned,
     #[error("it cannot write the file `takeovers` in its data directory")]
     Unrecorded,
+    /// Only the member itself knows this, so it is never sent.
+    #[error("its leader task has panicked")]
+    TaskPanicked,
 }
 
 /// Both sides of the protocol. Every member responds, whether or not it is preferred.

@@ -4,11 +4,10 @@
 //! afterwards, because a cluster without one can commit nothing, not even an entry that undoes the change.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::time::Duration;
 
 use raft_core::RoleName;
-use raft_core::configuration::{ChangeError, Configuration, ExtraChange, MemberChange};
+use raft_core::configuration::{ChangeError, Configuration, MemberChange, MembershipChange};
 use raft_core::error::ProposeError;
 use raft_core::node::{NodeHandle, Observation};
 use raft_core::state_machine::StateMachine;
@@ -17,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 /// Why a membership change failed or has an unknown outcome. `D` is the error type of the caller's `plan`.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ReconfigError<D = Infallible> {
+pub(crate) enum ReconfigError<D = !> {
     #[error("{0}")]
     Denied(D),
     #[error(
@@ -92,10 +91,11 @@ async fn try_change<M: StateMachine, D>(
             |at_risk| if recent().any(|peer| !peer.was_heard) { too_early.into() } else { at_risk },
         )?;
     }
-    let mut extra = ExtraChange::default();
+    let mut change = MembershipChange::from(changes);
     // Make the change conditional on this configuration, so that a stale plan cannot re-add a removed member.
-    (extra.based_on, extra.notes) = (Some(members), notes);
-    let changed = node.change_members_with(changes, extra).await;
+    change.based_on = Some(members);
+    change.notes = notes;
+    let changed = node.change_members(change).await;
     // Wait for the step-down even if the change was rejected, because the request may be a retry of a change that has
     // already removed this leader.
     if matches!(changed, Ok(_) | Err(ProposeError::Change(_))) {

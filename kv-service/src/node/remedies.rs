@@ -2,7 +2,7 @@
 //! so that a message names the flags and commands that its reader uses.
 
 #[cfg(feature = "server")]
-use kv_client::escape::{shell_operand, shell_word};
+use kv_client::internal::escape::{shell_operand, shell_word};
 
 /// The remedy for a missing data directory. Restoring an older copy of the directory is dangerous: the
 /// node could vote twice in one term, and would lack entries that it has acknowledged. The error
@@ -46,6 +46,9 @@ pub(crate) struct RemedyTexts {
     pub(crate) recovery_help: &'static str,
     /// The steps for a member that was left out when its cluster was recovered.
     pub(crate) rejoin: &'static str,
+    /// The steps for a restored node that has met a working cluster.
+    #[cfg(feature = "server")]
+    pub(crate) join_instead: &'static str,
     /// The steps for a node that was removed.
     #[cfg(feature = "server")]
     pub(crate) add_again: fn(&raft_net::Local) -> String,
@@ -75,6 +78,9 @@ impl RemedyTexts {
         recovery_help: "kvd recover --help",
         rejoin: "move the data aside, start the node with --join-existing and with the recovered node in \
                  --join, and add it with kvctl member add",
+        #[cfg(feature = "server")]
+        join_instead: "empty this data directory, start the node with --join-existing, and run kvctl member add, or \
+                       kvctl member replace if that cluster lists this node's name",
         // With its client port closed, the node cannot tell `kvctl` its id.
         #[cfg(feature = "server")]
         add_again: |node| {
@@ -110,6 +116,9 @@ impl RemedyTexts {
         rejoin: "run etcdctl member add against the recovered node, and start the rejoining node with the printed \
              environment variables and an empty data directory",
         #[cfg(feature = "server")]
+        join_instead: "empty this data directory, run etcdctl member remove if that cluster lists this node, run etcdctl \
+                       member add, and start the node with the printed environment variables",
+        #[cfg(feature = "server")]
         add_again: |_| {
             "run etcdctl member add against another member, and start this node with the printed environment variables \
              and an empty data directory"
@@ -132,6 +141,8 @@ impl RemedyTexts {
         recovery_help: "\"Backups and disaster recovery\" in the library guide",
         rejoin: "start the replica with an empty directory and with only the recovered replica in its list, and \
                  call add_member",
+        #[cfg(feature = "server")]
+        join_instead: "start the replica with an empty directory, and call add_member",
         #[cfg(feature = "server")]
         add_again: |_| Self::LIBRARY.add_new.to_owned(),
         update_command: "add_member",

@@ -6,8 +6,9 @@ use std::time::Duration;
 use raft_core::RoleName;
 use raft_core::driver::{Parts, SnapshotPolicy};
 use raft_core::fs::Fs;
-use raft_core::node::{self, Events, ExtraParts, NodeHandle, NodeTask, Sinks};
+use raft_core::node::{self, Events, Hooks, NodeHandle, NodeTask, Sinks};
 use raft_core::state_machine::StateMachine;
+use raft_core::storage::SnapshotStore;
 use raft_log::{LogStats, Reserve};
 use raft_net::connector::{Connector, Listener};
 use raft_net::{Local, NetTransport, PeerStream, Statistics};
@@ -51,13 +52,14 @@ pub(crate) struct RunningNode<M: StateMachine> {
 const STREAM_BACKLOG: usize = 64;
 
 impl<F: Fs> NodeParts<F> {
-    /// Starts the log and the snapshot store, then the transport and the node's task. Overwrites `extra.clock` with the
+    /// Starts the log and the snapshot store, then the transport and the node's task. Overwrites `hooks.clock` with the
     /// host's clock.
-    pub(crate) fn start<M: StateMachine>(
+    pub(crate) fn start<M: StateMachine, H: Host<Fs = F>, S: SnapshotStore + Send + 'static>(
         self,
-        host: &impl Host<Fs = F>,
+        host: &H,
         state_machine: M,
-        mut extra: ExtraParts<M>,
+        mut hooks: Hooks<M>,
+        wrap_snapshots: impl FnOnce(H::Snapshots) -> S,
     ) -> Result<RunningNode<M>, StartError> {
         let Self {
             opened,
@@ -75,6 +77,7 @@ impl<F: Fs> NodeParts<F> {
         let (recovered, log, snapshots) = opened.into_stores();
         let (log_stats, log_reserve) = (log.stats(), log.reserve());
         let (log, snapshots) = host.spawn_stores(log, snapshots).map_err(StartError::Threads)?;
+        let snapshots = wrap_snapshots(snapshots);
         let inbox = sinks.transport.clone();
         let (accepted, streams) = mpsc::channel(STREAM_BACKLOG);
         transport.streams = Some(accepted);
@@ -98,8 +101,8 @@ impl<F: Fs> NodeParts<F> {
         let calls = Calls::new(transport.peers());
         let parts =
             Parts { id, options: raft, policy, seed, recovered, log, transport, snapshots, state_machine };
-        extra.clock = host.clock();
-        let (node, task) = node::start_with(parts, extra, events)?;
+        hooks.clock = host.clock();
+        let (node, task) = node::start_with_hooks(parts, hooks, events)?;
         let forwarder = Forwarder { id, calls, peers, observed: node.observe(), inbox, election_timeout };
         Ok(RunningNode { node, task, log_stats, log_reserve, traffic, forwarder, streams })
     }

@@ -3,7 +3,6 @@
 mod file;
 
 use std::io;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -11,18 +10,14 @@ use raft_core::configuration::{Member, MemberRole};
 use raft_core::error::ReadError;
 use raft_core::node::Consistency;
 use raft_core::state_machine::StateMachine;
-use raft_core::types::{EntryId, Term};
+use raft_core::types::EntryId;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::versions::{self, FIRST_CLUSTER_VERSION, VERSIONED_CLUSTER_VERSION};
-use super::{ExtraOptions, Options, Replica, join_blocking, recovery, schemas};
+use super::{ExtraOptions, Options, Replica, join_blocking, recovery, schemas, terms};
+use crate::node::data_dir::FlagMarker;
 use crate::node::data_dir::populate::{PopulateError, populate, write_single_node_cluster};
 use file::Head;
-
-/// A restore advances the term by a random amount in this range, so that the new cluster's entry ids differ from those
-/// of the original cluster and of any other restored cluster. Otherwise a database left over from one of those clusters
-/// could appear to match the new log.
-const SKIPPED_TERMS: Range<u64> = 1_000_000..2_000_000;
 
 /// Describes a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -150,8 +145,10 @@ pub async fn restore_backup(
             peer_address: address.clone(),
             client_address: address,
         };
-        let term = Term(last.term.0 + rand::random_range(SKIPPED_TERMS));
+        let term = terms::after(last.term);
         populate(&dir, |directory, staging| {
+            // Old replicas that return then yield to this one.
+            directory.set_marker(FlagMarker::RestoreServed, true).map_err(PopulateError::from)?;
             schemas::record_restored(&directory.side_files(), shapes);
             write_single_node_cluster(
                 staging,

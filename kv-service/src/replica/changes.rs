@@ -1,6 +1,5 @@
 //! The leader's side of a membership change that a replica requested through the methods in `members`.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -43,7 +42,7 @@ impl<M: StateMachine> MembershipChanger<M> {
             )
         };
         let plan = |members: &Configuration| {
-            Ok::<_, Infallible>((change.remaining_steps(members, target_role), notes(members)))
+            Ok::<_, !>((change.remaining_steps(members, target_role), notes(members)))
         };
         match change_members(node, Some(election_timeout), Instant::now() + election_timeout, plan).await {
             Ok(_) | Err(ReconfigError::Propose(ProposeError::Change(ChangeError::Unchanged))) => Some(Ok(())),

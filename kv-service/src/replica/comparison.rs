@@ -13,28 +13,32 @@
 //! binaries before the leader's next round.
 
 mod round;
+mod verdicts;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, Once};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use raft_core::RoleName;
 use raft_core::configuration::Configuration;
 use raft_core::node::NodeHandle;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{EntryId, LogIndex, NodeId};
-use tokio::sync::OwnedMutexGuard;
+use tokio::sync::{Notify, OwnedMutexGuard};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::fingerprint::{BYTE_ORDER_ADVICE, Fingerprint};
 use super::proof::{Replay, ReplayCheck};
 use super::protocol::{Difference, DigestRequest, Request, UPGRADE_MARK};
-use super::{lock, versions};
+use super::standing::Standing;
+use super::versions;
 use crate::node::calls::forward::Forwarder;
 use round::DigestResponse;
 pub(super) use round::Round;
+pub(super) use verdicts::Verdicts;
 
 /// How long a member waits for the requested index to be applied.
 const ENTRY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -62,6 +66,10 @@ pub(super) struct Comparison<M: StateMachine> {
     interval: Option<Duration>,
     /// Checks at startup that replaying the log reproduces the last agreed digest.
     pub(super) replay_check: ReplayCheck,
+    verdicts: Verdicts,
+    pub(super) standing: Standing,
+    /// Notified when another member's round has found a new difference.
+    new_difference: Notify,
     state: Mutex<State>,
     /// Held while a digest runs, so that at most one copy of the state exists for digests.
     digest_lock: Arc<tokio::sync::Mutex<()>>,
@@ -85,12 +93,19 @@ impl<M: StateMachine> Comparison<M> {
         forwarder: Forwarder,
         interval: Option<Duration>,
         replay_check: ReplayCheck,
+        verdicts: Verdicts,
     ) -> Self {
+        verdicts.set_old_alarm(interval.is_some() && replay_check.problem().is_some());
+        let standing = Standing::default();
+        standing.update(|facts| facts.soundness = verdicts.soundness(&replay_check));
         Self {
             node,
             forwarder,
             interval,
             replay_check,
+            verdicts,
+            standing,
+            new_difference: Notify::new(),
             state: Mutex::default(),
             digest_lock: Arc::default(),
             byte_order_warning: Once::new(),
@@ -103,7 +118,7 @@ impl<M: StateMachine> Comparison<M> {
 
     /// Runs a final round, if digests are fast, so that the next replay check covers the latest commands.
     pub(super) async fn before_stop(self: &Arc<Self>) {
-        let is_fast = lock(&self.state).digest_time < SHUTDOWN_ROUND_TIMEOUT;
+        let is_fast = self.state.lock().digest_time < SHUTDOWN_ROUND_TIMEOUT;
         let last_round = async {
             let applied = self.node.status().await?.applied.index;
             (applied > self.replay_check.digest_index()).then_some(())?;
@@ -118,23 +133,49 @@ impl<M: StateMachine> Comparison<M> {
     pub(super) async fn finish(&self) {
         drop(self.digest_lock.lock().await);
         self.replay_check.close().await;
+        self.verdicts.close().await;
     }
 
     pub(super) fn difference(&self) -> Option<Difference> {
-        lock(&self.state).difference.clone()
+        self.state.lock().difference.clone()
     }
 
     /// Why the state of this replica may be wrong.
     pub(super) fn problem(&self) -> Option<String> {
-        self.difference().map(|difference| difference.to_string()).or_else(|| self.replay_check.problem())
+        let difference = self.difference().map(|difference| difference.to_string());
+        let own = self.replay_check.problem().or_else(|| self.verdicts.problem());
+        // A verdict may still be on its way to the disk. A caller that sees no problem must not be refused.
+        self.update_standing();
+        difference
+            .into_iter()
+            .chain(own)
+            .reduce(|first, second| format!("{first}. On this replica, {second}"))
+    }
+
+    fn update_standing(&self) {
+        self.standing.update(|facts| facts.soundness = self.verdicts.soundness(&self.replay_check));
+    }
+
+    /// Whether this replica needs rounds of its own, to learn whether its state is wrong, or right again.
+    fn is_in_doubt(&self) -> bool {
+        let members = self.node.observe().borrow().configuration.clone();
+        let is_in_minority = self.difference().zip(members).is_some_and(|(difference, members)| {
+            let is_in = |group: &[String], id| members.member(id).is_some_and(|it| group.contains(&it.name));
+            let own = difference.groups.iter().find(|group| is_in(group, self.forwarder.id));
+            own.is_some_and(|group| !members.quorum().agrees(|id| is_in(group, id)))
+        });
+        is_in_minority || self.verdicts.is_outvoted() || !self.replay_check.has_passed()
     }
 
     /// Records and logs a round's result, unless the same split between members was already reported.
     pub(super) fn record(&self, difference: Option<Difference>) {
-        let previous = &mut lock(&self.state).difference;
+        let previous = &mut self.state.lock().difference;
         match (&*previous, &difference) {
             (Some(previous), Some(difference)) if previous.groups == difference.groups => return,
-            (_, Some(difference)) => tracing::error!("{difference}"),
+            (_, Some(difference)) => {
+                tracing::error!("{difference}");
+                self.new_difference.notify_one();
+            }
             (Some(_), None) => tracing::info!("all replicas have the same state again"),
             (None, None) => {}
         }
@@ -154,11 +195,13 @@ impl<M: StateMachine> Comparison<M> {
         // member with the correct state is down.
         if let Some(fingerprint) = local.filter(|_| self.difference().is_none()) {
             self.replay_check.record(request, fingerprint, is_trusted).await;
+            self.update_standing();
         }
     }
 
     fn cached_fingerprint(&self, request: DigestRequest) -> Option<Fingerprint> {
-        lock(&self.state)
+        self.state
+            .lock()
             .cached_digest
             .filter(|(cached_request, _)| *cached_request == request)
             .map(|(_, fingerprint)| fingerprint)
@@ -189,7 +232,7 @@ impl<M: StateMachine> Comparison<M> {
         is_upgrade: bool,
     ) -> Option<DigestResponse> {
         let DigestRequest { at, version } = request;
-        let is_trusted = self.replay_check.has_passed();
+        let is_trusted = self.replay_check.has_passed() && !self.verdicts.is_outvoted();
         let response =
             |applied, fingerprint, took| Some(DigestResponse { applied, fingerprint, took, is_trusted });
         let status = self.node.status().await?;
@@ -218,7 +261,7 @@ impl<M: StateMachine> Comparison<M> {
         let Some(digester) = digester else { return response(applied, None, Duration::ZERO) };
         let (fingerprint, _guard) =
             spawn_blocking(move || (Fingerprint::compute(digester), guard.or(claimed))).await.ok()?;
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.cached_digest = fingerprint.map(|fingerprint| (request, fingerprint));
         state.digest_time = start.elapsed();
         response(applied, fingerprint, state.digest_time)
@@ -228,7 +271,7 @@ impl<M: StateMachine> Comparison<M> {
     async fn wait_for_entry(&self, at: LogIndex, is_upgrade: bool) -> bool {
         // An upgrade's margin may have to cover another round's digest.
         let repeats =
-            if is_upgrade { UPGRADE_ENTRY_WAITS + lock(&self.state).digest_time.as_secs() } else { 0 };
+            if is_upgrade { UPGRADE_ENTRY_WAITS + self.state.lock().digest_time.as_secs() } else { 0 };
         let expired = async {
             let mut before = self.node.applied_index();
             sleep(ENTRY_TIMEOUT).await;
@@ -256,9 +299,10 @@ impl<M: StateMachine> Comparison<M> {
             replayed = computed.ok().and_then(|(fingerprint, _)| fingerprint);
         }
         self.replay_check.check(replayed).await;
+        self.update_standing();
     }
 
-    /// Runs a round at startup, then periodically while this replica is the leader or its replay check has failed.
+    /// Runs a round at startup, then periodically while this replica is the leader or its state is in doubt.
     pub(super) async fn run(self: Arc<Self>, replay: Replay) -> Option<()> {
         self.check_replay(replay).await;
         let (interval, mut observed) = (self.interval?, self.node.observe());
@@ -269,12 +313,19 @@ impl<M: StateMachine> Comparison<M> {
         }
         loop {
             if startup_attempts.next().is_none() {
-                sleep(delay).await;
-                let replay_check_failed = !self.replay_check.has_passed();
-                observed
-                    .wait_for(|observation| observation.role == RoleName::Leader || replay_check_failed)
-                    .await
-                    .ok()?;
+                self.verdicts.set_old_alarm(false);
+                self.update_standing();
+                // Only the first difference cuts the delay short, so that digests stay rare while the groups change.
+                match self.difference() {
+                    None => _ = timeout(delay, self.new_difference.notified()).await,
+                    Some(_) => sleep(delay).await,
+                }
+                while !self.is_in_doubt() && observed.borrow_and_update().role != RoleName::Leader {
+                    tokio::select! {
+                        changed = observed.changed() => changed.ok()?,
+                        () = self.new_difference.notified() => {}
+                    }
+                }
             }
             let round = self.compare().await?;
             delay = self.delay_after(&round);
@@ -299,6 +350,12 @@ impl<M: StateMachine> Comparison<M> {
                 );
             });
         }
+        let stays_outvoted = self.verdicts.is_outvoted() && round.difference().is_some();
+        let verdict = round.outvotes(self.forwarder.id).or_else(|| stays_outvoted.then_some(true));
+        if verdict.is_some_and(|is_outvoted| self.verdicts.record(is_outvoted)) {
+            self.update_standing();
+            self.verdicts.store().await;
+        }
         let mut notifications = JoinSet::new();
         let mut broadcast = |request: &dyn Fn() -> Request| {
             for id in round.responders().filter(|id| *id != self.forwarder.id) {
@@ -322,7 +379,7 @@ impl<M: StateMachine> Comparison<M> {
         let members = self.node.observe().borrow().configuration.clone()?;
         let version = upgrade_to.or(versions::application_version(&members)).unwrap_or(1);
         let last = self.node.status().await?.raft.last.index;
-        let margin = lock(&self.state).index_margins.get(&version).copied().unwrap_or(0);
+        let margin = self.state.lock().index_margins.get(&version).copied().unwrap_or(0);
         let at = LogIndex(last.0 + margin);
         let request = DigestRequest { at, version };
         let (responses, is_near) = tokio::join!(
@@ -334,7 +391,7 @@ impl<M: StateMachine> Comparison<M> {
             _ if is_near => margin,
             _ => 0,
         };
-        lock(&self.state).index_margins.insert(version, next_margin);
+        self.state.lock().index_margins.insert(version, next_margin);
         Some(Round { request, members, responses })
     }
 

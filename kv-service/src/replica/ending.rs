@@ -3,11 +3,12 @@
 use std::any::Any;
 use std::panic::resume_unwind;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{io, mem};
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use raft_core::error::{Halt, ReadError};
 use raft_core::fs::LOCK_FILE;
 use raft_core::node::NodeTask;
@@ -17,7 +18,6 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::{AbortHandle, JoinError};
 use tokio::time::sleep;
 
-use super::lock;
 use crate::node::data_dir::{SNAPSHOTS, is_locked};
 
 /// Why a replica has stopped. See [`Replica::stopped`](super::Replica::stopped).
@@ -70,7 +70,7 @@ impl ExitWatcher {
             reason.iter().for_each(|reason| tracing::error!("the replica has stopped: {reason}"));
             let is_orderly = reason.is_none();
             let reason = reason.unwrap_or_else(|| "the application shut the node down".to_owned());
-            *lock(&stored_panic) = panic;
+            *stored_panic.lock() = panic;
             sender.send_replace(Some(Stopped { reason, halt, is_orderly }));
         });
         watcher
@@ -105,14 +105,14 @@ impl ExitWatcher {
 
     /// Waits for the node to exit, and returns whether it neither halted nor panicked.
     pub(super) async fn is_clean(&self) -> bool {
-        self.stopped().await.halt.is_none() && lock(&self.panic).is_none()
+        self.stopped().await.halt.is_none() && self.panic.lock().is_none()
     }
 
     /// Waits for the node to exit, and propagates its panic. Only the first caller gets the panic's payload, and later
     /// callers get its message.
     pub(super) async fn result(&self) -> Result<(), Halt> {
         let halt = self.stopped().await.halt;
-        if let Some(panic) = &mut *lock(&self.panic) {
+        if let Some(panic) = &mut *self.panic.lock() {
             let message = Box::new(panic_message(&**panic).to_owned());
             resume_unwind(mem::replace(panic, message));
         }

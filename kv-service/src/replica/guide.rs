@@ -25,11 +25,9 @@
 //! |---|---|
 //! | benchmarks | `docs/performance.md` |
 //! | tests | `docs/evidence.md` |
-//! | cluster membership | `docs/members.md` |
-//! | preferred leaders | `docs/members-reference.md` |
+//! | cluster membership and preferred leaders | `docs/members-reference.md` |
 //! | log retention | `docs/sizing.md` |
 //! | certificates | `docs/security.md` |
-//! | releases and cluster upgrades | `docs/upgrading.md` |
 //! | examples, including `shared_port`, `on_disk`, `gfs_master` and `go_live` | `kv-service/examples` |
 
 pub mod database {
@@ -45,15 +43,4 @@ pub mod database {
     //! [on_disk]: crate::replica::guide#elsewhere-in-the-repository
     //!
     #![doc = include_str!("../../docs/library-database.md")]
-}
-
-pub mod upgrading {
-    //! What changes for programs that were written against an earlier release.
-    //!
-    //! [types]: crate::replica::guide#changed-types
-    //! [comparison]: crate::replica::guide#different-states
-    //! [releases]: crate::replica::guide#elsewhere-in-the-repository
-    //! [upgrading]: crate::replica::guide#elsewhere-in-the-repository
-    //!
-    #![doc = include_str!("../../docs/library-upgrading.md")]
 }

@@ -1,9 +1,10 @@
 //! Health checks behind [`Replica::problem`]: diagnoses why a replica or cluster is stuck, and which member is at
 //! fault.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use raft_core::RoleName;
 use raft_core::configuration::Configuration;
 use raft_core::node::{Consistency, NodeHandle, NodeStatus, Observation};
@@ -13,8 +14,9 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::comparison::Comparison;
 use super::protocol::Request;
 use super::schemas::Schemas;
+use super::standing::Standing;
 use super::versions::Versions;
-use super::{Difference, ReadError, Replica, deadline, lock};
+use super::{Difference, ReadError, Replica, deadline};
 use crate::node::bootstrap::RecoveredLearner;
 use crate::node::calls::forward::Forwarder;
 use crate::node::health::{NetworkFault, Problem, ProblemKind, StallDetector, stall_timeout};
@@ -49,7 +51,7 @@ pub(super) struct Health {
 
 impl Health {
     pub(super) fn cluster_problem(&self) -> Option<String> {
-        lock(&self.cluster).clone()
+        self.cluster.lock().clone()
     }
 
     pub(super) async fn run<M: StateMachine>(
@@ -57,6 +59,7 @@ impl Health {
         node: NodeHandle<M>,
         forwarder: Forwarder,
         versions: Arc<Versions<M>>,
+        standing: Standing,
     ) {
         let limit = stall_timeout(forwarder.election_timeout);
         let mut commits = StallDetector::new(CHECK_INTERVAL, forwarder.election_timeout);
@@ -64,13 +67,14 @@ impl Health {
         loop {
             let Ok(status) = timeout(limit, node.status()).await else {
                 let problem = "this replica has been unresponsive for several seconds: `apply` or a read closure is hung";
-                *lock(&self.local) = Some(ProblemKind::WritesStalled.with_message(problem));
+                *self.local.lock() = Some(ProblemKind::WritesStalled.with_message(problem));
                 continue;
             };
             let Some(status) = status else { return };
             let raft = &status.raft;
             let is_applying_stuck = applies.check(status.applied.index, raft.commit_index);
-            *lock(&self.local) = local_problem(&status, is_applying_stuck);
+            standing.update(|facts| facts.is_applying_stuck = is_applying_stuck);
+            *self.local.lock() = local_problem(&status, is_applying_stuck);
             let is_commit_stuck = commits.check(raft.commit_index, raft.last.index);
             let members = forwarder.observed.borrow().configuration.clone();
             let cluster_problem = match (raft.leader, members) {
@@ -83,7 +87,7 @@ impl Health {
                 }
                 (None, _) => None,
             };
-            *lock(&self.cluster) = cluster_problem;
+            *self.cluster.lock() = cluster_problem;
             sleep(CHECK_INTERVAL).await;
         }
     }
@@ -181,11 +185,17 @@ impl<M: StateMachine> Replica<M> {
         let problems = [
             self.leader_or_membership_problem(&observation),
             self.state_problem().map(|text| ProblemKind::Diverged.with_message(text)),
-            lock(&self.health.local).clone(),
+            self.health.local.lock().clone(),
+            self.standing.current().has_lost_task.then(|| {
+                ProblemKind::TaskPanicked.with_message(
+                    "this replica's leader task has panicked, so it leaves leadership to the others: call `while_leading` \
+                     again, or restart the replica",
+                )
+            }),
             cluster_problem.map(|text| ProblemKind::ClusterStuck.with_message(text)),
             self.versions.refusal().map(|text| ProblemKind::CommandTooNew.with_message(text)),
             self.health.learner.warning().map(|text| ProblemKind::RecoveredLearner.with_message(text)),
-            lock(&self.health.split_brain).as_ref().map(|text| ProblemKind::SecondCluster.with_message(text)),
+            self.health.split_brain.lock().as_ref().map(|text| ProblemKind::SecondCluster.with_message(text)),
         ];
         problems.into_iter().flatten().collect()
     }
@@ -236,7 +246,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Returns the members whose states differ, according to their [digests](super::Application::state_digest).
-    /// Divergence does not stop the replicas. Returns `None` again once all digests match.
+    /// A replica that a majority has outvoted refuses reads and commands. Returns `None` again once all digests match.
     pub fn difference(&self) -> Option<Difference> {
         self.comparison.difference()
     }

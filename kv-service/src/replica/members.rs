@@ -18,9 +18,7 @@ use super::protocol::{Change, NewMember, Request, SupportedVersions};
 use super::{Address, Replica, deadline, versions};
 use crate::node::bootstrap::{GREETING_TIMEOUT, Introduction, MAX_GREETING_TIMEOUT};
 use crate::node::calls::forward::{Forwarded, Repeat};
-use crate::node::calls::{Message, Verdict, call_once};
-
-const OLD_LEADER: &str = "the leader runs an older binary; upgrade it first";
+use crate::node::calls::{Message, call_once};
 
 /// Why a membership change did not complete.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -170,13 +168,12 @@ impl<M: StateMachine> Replica<M> {
         Ok((new, current))
     }
 
-    /// Sends a request to a replica that is not a member yet. Earlier releases of this crate send an empty response.
+    /// Sends a request to a replica that is not a member yet.
     async fn call_new_replica(&self, address: &str, request: Message) -> Result<Message, MemberError> {
         let stream =
             Dialer::new(&*self.connector, &self.local, MAX_GREETING_TIMEOUT).open_stream(address).await;
         let stream = stream
             .map_err(|cause| MemberError::Refused(format!("no replica answers at {address} ({cause})")))?;
-        let Some(stream) = stream else { return Ok(Message::default()) };
         Ok(call_once(stream, &request, MAX_GREETING_TIMEOUT).await.unwrap_or_default())
     }
 
@@ -229,26 +226,11 @@ impl<M: StateMachine> Replica<M> {
         })
     }
 
-    /// Detects a leader on release 0.1.3, which responds to every unknown request with `Retry`.
-    async fn check_leader_supports_learners(&self) -> Result<(), MemberError> {
-        let forwarder = &self.proposer.forwarder;
-        let leader = forwarder.observed.borrow().leader.filter(|leader| *leader != forwarder.id);
-        let Some(leader) = leader else { return Ok(()) };
-        let response = Request::Stuck.send(Bytes::new(), forwarder.clone(), leader, GREETING_TIMEOUT).await;
-        match response.map(|response| response.verdict) {
-            Some(Verdict::Retry) => Err(MemberError::Refused(OLD_LEADER.to_owned())),
-            _ => Ok(()),
-        }
-    }
-
     async fn change(&self, change: Change, target_role: MemberRole) -> Result<(), MemberError> {
         let _pass = self.proposer.gate.enter().ok_or(MemberError::Unavailable(ReadError::Stopped))?;
         let (forwarder, deadline) = (&self.proposer.forwarder, self.proposer.deadline());
         let request = match target_role {
-            MemberRole::Learner => {
-                timeout_at(deadline, self.check_leader_supports_learners()).await.unwrap_or(Ok(()))?;
-                Request::ChangeLearner(change.clone())
-            }
+            MemberRole::Learner => Request::ChangeLearner(change.clone()),
             _ => Request::ChangeMembers(change.clone()),
         };
         let request = request.encode(Bytes::new());
@@ -264,9 +246,6 @@ impl<M: StateMachine> Replica<M> {
                         return result.map_err(MemberError::Refused);
                     }
                     self.proposer.wait_to_retry().await;
-                }
-                Forwarded::LeaderTooOld => {
-                    return Err(MemberError::Refused(OLD_LEADER.to_owned()));
                 }
                 Forwarded::NotApplied | Forwarded::Unknown => {
                     return Err(MemberError::Unknown);

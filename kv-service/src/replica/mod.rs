@@ -45,7 +45,6 @@ mod builder;
 mod changes;
 mod commands;
 mod comparison;
-mod compat;
 mod deadline;
 mod digest;
 mod disk;
@@ -70,19 +69,22 @@ mod recovery;
 mod replies;
 mod requests;
 mod schemas;
+mod session_client;
 mod sessions;
 mod shape;
 #[cfg(any(test, feature = "testing"))]
 pub mod simulation;
+mod standing;
 mod start;
 mod state_copy;
 mod state_stream;
 mod stop;
 mod streams;
+mod terms;
 mod upgrade_snapshot;
 mod versions;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_core::node::{self, NodeHandle};
@@ -95,7 +97,7 @@ use tokio::task::{JoinError, JoinHandle};
 
 pub use crate::node::StartError;
 pub use crate::node::address::{Address, AddressError};
-pub use crate::node::data_dir::FolderError;
+pub use crate::node::data_dir::DataDirError;
 pub use application::{Application, Simple};
 pub use backup::{Backup, BackupError, restore_backup};
 pub use builder::ReplicaBuilder;
@@ -125,6 +127,7 @@ pub use raft_net::connector::{Accepted, BoxStream, Connector, Listener};
 #[cfg(feature = "tls")]
 pub use raft_net::tls::TlsFiles;
 pub use recovery::{RecoverError, Survivor};
+pub use session_client::SessionClient;
 pub use sessions::{SessionError, SessionId, Sessions};
 pub use streams::{Event, Events, Leaders, Leadership};
 
@@ -136,6 +139,7 @@ use gate::Gate;
 use health::Health;
 use proposals::Proposer;
 use schemas::Schemas;
+use standing::Standing;
 use stop::Resources;
 use versions::Versions;
 
@@ -153,6 +157,7 @@ pub struct Replica<M: StateMachine> {
     comparison: Arc<Comparison<M>>,
     schemas: Arc<Schemas>,
     health: Arc<Health>,
+    standing: Standing,
     changer: Arc<MembershipChanger<M>>,
     local: Local,
     connector: Arc<dyn Connector>,
@@ -203,7 +208,8 @@ impl<A: Application> Replica<Simple<A>> {
     /// [`read_state_in_background`](Self::read_state_in_background).
     ///
     /// # Errors
-    /// [`ReadError`] if no leader has confirmed the read within [`ExtraOptions::timeout`].
+    /// [`ReadError`] if no leader has confirmed the read within [`ExtraOptions::timeout`]. A serializable read needs a leader
+    /// only until the replica has caught up after its start. [`ReadError::Diverged`] if the replica's state is wrong.
     ///
     /// # Panics
     /// If `query` panics. The replica keeps running.
@@ -215,9 +221,10 @@ impl<A: Application> Replica<Simple<A>> {
         self.read_state(consistency, |state| query(&state.0)).await
     }
 
-    /// Returns a stream that yields the current state, then each command that this replica applies.
+    /// Returns a stream that yields the current state, then each command that this replica applies. The stream waits while
+    /// the replica has not caught up since its start, or its state is wrong.
     pub fn events(&self) -> Events<A> {
-        Events::new(self.node().clone(), self.applied.subscribe())
+        Events::new(self.node().clone(), self.standing.clone(), self.applied.subscribe())
     }
 }
 
@@ -231,10 +238,8 @@ impl<R, M: StateMachine<Reply = Option<R>>> Replica<M> {
         own_term: Option<Term>,
     ) -> Result<R, ProposeError> {
         let deadline = self.proposer.deadline();
-        let unavailable = |error| match error {
-            ReadError::Stopped => ProposeError::Stopped,
-            _ => ProposeError::NotLeader { leader: self.node().observe().borrow().leader },
-        };
+        let unavailable = |error| self.unsent(error);
+        self.require_sound_state(deadline).await.map_err(unavailable)?;
         loop {
             let version = self.versions.current(&self.proposer, deadline).await.map_err(unavailable)?;
             match codec.encode(command, version) {
@@ -259,7 +264,17 @@ impl<M: StateMachine> Replica<M> {
     /// # Errors
     /// [`ProposeError::Unknown`] if the outcome is unknown. Any other error means the command will never be applied.
     pub async fn propose(&self, command: impl Into<Bytes>) -> Result<Applied<M::Reply>, ProposeError> {
-        self.proposer.propose(command.into(), None, None, self.proposer.deadline()).await
+        self.propose_with(command.into(), None).await
+    }
+
+    async fn propose_with(
+        &self,
+        command: Bytes,
+        own_term: Option<Term>,
+    ) -> Result<Applied<M::Reply>, ProposeError> {
+        let deadline = self.proposer.deadline();
+        self.require_sound_state(deadline).await.map_err(|error| self.unsent(error))?;
+        self.proposer.propose(command, None, own_term, deadline).await
     }
 
     /// Like [`read`](Self::read), for any state machine.
@@ -271,7 +286,16 @@ impl<M: StateMachine> Replica<M> {
         consistency: Consistency,
         query: impl FnOnce(&M) -> R + Send + 'static,
     ) -> Result<R, ReadError> {
-        self.proposer.read(consistency, |state, _| query(state)).await
+        let deadline = self.proposer.deadline();
+        self.require_sound_state(deadline).await?;
+        // Enforces invariant `never back in time`.
+        let has_caught_up = self.standing.current().has_caught_up;
+        let consistency = if has_caught_up { consistency } else { Consistency::Linearizable };
+        let result = self.proposer.read_until(deadline, consistency, |state, _| query(state)).await?;
+        if !has_caught_up {
+            self.standing.update(|facts| facts.has_caught_up = true);
+        }
+        Ok(result)
     }
 
     /// Like [`read_state`](Self::read_state), but `query` runs on a background thread and may take long. Commands and other
@@ -294,7 +318,7 @@ impl<M: StateMachine> Replica<M> {
     /// the time it is returned, so use a replicated command for mutual exclusion.
     ///
     /// # Errors
-    /// The errors of [`read`](Self::read).
+    /// [`ReadError`] if no leader has confirmed the answer within [`ExtraOptions::timeout`].
     pub async fn is_leader(&self) -> Result<bool, ReadError> {
         self.proposer.read(Consistency::Linearizable, |_, _| ()).await?;
         Ok(self.node().observe().borrow().leader == Some(self.local.node_id))
@@ -304,7 +328,7 @@ impl<M: StateMachine> Replica<M> {
     /// already known to be at this binary's version.
     ///
     /// # Errors
-    /// The errors of [`read`](Self::read).
+    /// [`ReadError`] if no leader has confirmed the answer within [`ExtraOptions::timeout`].
     pub async fn version(&self) -> Result<u32, ReadError> {
         self.versions.current(&self.proposer, self.proposer.deadline()).await
     }
@@ -319,7 +343,8 @@ impl<M: StateMachine> Replica<M> {
         Metrics { node: self.node().metrics(), log: &self.log_stats, network: &self.traffic }
     }
 
-    /// Returns the underlying Raft node's handle, for lower-level operations.
+    /// Returns the underlying Raft node's handle, for lower-level operations. Its reads and proposals work even while the
+    /// replica is behind or its state is wrong.
     pub const fn node(&self) -> &NodeHandle<M> {
         &self.proposer.node
     }
@@ -337,9 +362,4 @@ async fn join_blocking<T>(task: JoinHandle<T>) -> Result<T, JoinError> {
         Ok(panic) => std::panic::resume_unwind(panic),
         Err(cancelled) => cancelled,
     })
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Ignore poisoning: a panic never leaves the data behind these locks inconsistent.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -3,7 +3,6 @@
 use std::fmt;
 use std::io::{self, Read};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -120,10 +119,6 @@ pub struct ExtraOptions {
 
 #[derive(Clone)]
 pub(super) struct CustomConnector(Arc<dyn Connector>);
-
-// Keeps `ExtraOptions` unwind-safe, as in earlier releases. It only stores the connector and never calls it.
-impl UnwindSafe for CustomConnector {}
-impl RefUnwindSafe for CustomConnector {}
 
 impl fmt::Debug for CustomConnector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -8,16 +8,14 @@
 //! matches that of a majority of members without alarms. Weaker conditions are unsafe: restarting from a later snapshot
 //! bypasses the check but keeps the wrong state, and replicas with the same bug agree with each other.
 
-use std::sync::Mutex;
-
-use raft_core::node::ExtraParts;
+use parking_lot::Mutex;
+use raft_core::node::Hooks;
 use raft_core::state_machine::{Digester, StateMachine};
 use raft_core::types::{EntryId, LogIndex, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
 
 use super::fingerprint::{BYTE_ORDER_ADVICE, Fingerprint};
-use super::lock;
 use super::protocol::DigestRequest;
 use super::records::RecordFile;
 use crate::node::data_dir::{SideFiles, SmallFile};
@@ -65,9 +63,9 @@ impl ReplayCheck {
     }
 
     /// Registers a hook that captures the state at the stored digest's index. `version` is the cluster's version.
-    pub(super) fn prepare<M: StateMachine>(&self, version: u32, parts: &mut ExtraParts<M>) -> Replay {
+    pub(super) fn prepare<M: StateMachine>(&self, version: u32, parts: &mut Hooks<M>) -> Replay {
         let (sender, replay) = oneshot::channel();
-        let request = lock(&self.agreed).map(|agreed| agreed.question);
+        let request = self.agreed.lock().map(|agreed| agreed.question);
         if let Some(DigestRequest { at, .. }) = request.filter(|request| request.version == version) {
             let hook = move |state: &M, applied: EntryId| {
                 if applied.index == at
@@ -76,14 +74,14 @@ impl ReplayCheck {
                     drop(sender.send(digester));
                 }
             };
-            parts.first_look = Some((at, Box::new(hook)));
+            parts.initial_read = Some((at, Box::new(hook)));
         }
         replay
     }
 
     /// Compares `replayed` with the stored digest and updates the alarm. `None` means no digest could be computed.
     pub(super) async fn check(&self, replayed: Option<Fingerprint>) {
-        let stored = *lock(&self.agreed);
+        let stored = *self.agreed.lock();
         if let Some((stored, replayed)) = stored.zip(replayed) {
             if stored.fingerprint.differs_only_in_byte_order(replayed) {
                 tracing::warn!(
@@ -105,12 +103,15 @@ impl ReplayCheck {
     }
 
     pub(super) fn has_passed(&self) -> bool {
-        let is_checked = *self.is_checked.borrow();
-        is_checked && self.problem().is_none()
+        self.is_checked() && self.problem().is_none()
+    }
+
+    pub(super) fn is_checked(&self) -> bool {
+        *self.is_checked.borrow()
     }
 
     pub(super) fn digest_index(&self) -> LogIndex {
-        lock(&self.agreed).map_or(LogIndex::ZERO, |agreed| agreed.question.at)
+        self.agreed.lock().map_or(LogIndex::ZERO, |agreed| agreed.question.at)
     }
 
     /// Stores an agreed digest. Clears an alarm only if `is_trusted`, meaning that an alarm-free majority agreed on it.
@@ -122,18 +123,18 @@ impl ReplayCheck {
     }
 
     async fn replace(&self, agreed: Agreed) {
-        let before = lock(&self.agreed).replace(agreed);
+        let before = self.agreed.lock().replace(agreed);
         if before != Some(agreed) {
-            self.file.store(|| lock(&self.agreed).unwrap_or(agreed)).await;
+            self.file.store(|| self.agreed.lock().unwrap_or(agreed)).await;
         }
     }
 
     pub(super) fn problem(&self) -> Option<String> {
-        let agreed = lock(&self.agreed).filter(|agreed| agreed.replay_differs)?;
+        let agreed = self.agreed.lock().filter(|agreed| agreed.replay_differs)?;
         Some(format!(
             "replaying the log up to entry {} did not reproduce the state that the members had agreed on: \
              `apply`, the initial state or the digest has changed without a version check, or is not \
-             deterministic. Roll back to the previous binary, or fix this binary. To accept the new state, remove \
+             deterministic. The replica serves no reads or commands. Roll back to the previous binary, or fix this binary. To accept the new state, remove \
              {} while the replica is stopped",
             agreed.question.at,
             self.file.path().display()

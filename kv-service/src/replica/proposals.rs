@@ -45,8 +45,6 @@ enum AttemptOutcome<R> {
     Refused(ProposeError),
     /// The command had no effect, and may be proposed to the next leader.
     Superseded,
-    /// The leader's binary is too old to accept forwarded commands.
-    OldLeader,
     Unknown,
 }
 
@@ -126,7 +124,6 @@ impl<M: StateMachine> Proposer<M> {
                     AttemptOutcome::Superseded => {
                         ProposeError::NotLeader { leader: observed.borrow().leader }
                     }
-                    AttemptOutcome::OldLeader => return Err(ProposeError::NotLeader { leader }),
                     AttemptOutcome::Unknown => return Err(ProposeError::Unknown),
                 };
             }
@@ -187,7 +184,6 @@ impl<M: StateMachine> Proposer<M> {
         match forwarded {
             Forwarded::Done(_, Some(id)) => AttemptOutcome::Committed(id),
             Forwarded::Done(_, None) | Forwarded::Unknown => AttemptOutcome::Unknown,
-            Forwarded::LeaderTooOld => AttemptOutcome::OldLeader,
             Forwarded::BecameLeader | Forwarded::NotApplied => AttemptOutcome::Superseded,
         }
     }
@@ -211,18 +207,22 @@ impl<M: StateMachine> Proposer<M> {
     pub(super) async fn read<R: Send + 'static, F: FnOnce(&M, EntryId) -> R + Send + 'static>(
         &self,
         consistency: Consistency,
+        query: F,
+    ) -> Result<R, ReadError> {
+        self.read_until(self.deadline(), consistency, query).await
+    }
+
+    pub(super) async fn read_until<R: Send + 'static, F: FnOnce(&M, EntryId) -> R + Send + 'static>(
+        &self,
+        deadline: Instant,
+        consistency: Consistency,
         mut query: F,
     ) -> Result<R, ReadError> {
-        let deadline = self.deadline();
         loop {
             let pass = self.gate.enter().ok_or(ReadError::Stopped)?;
             let attempt = timeout_at(deadline, try_read(&self.node, consistency, query)).await;
             drop(pass);
-            let Ok(outcome) = attempt else {
-                let leader = self.node.observe().borrow().leader;
-                return Err(leader
-                    .map_or(ReadError::NotLeader { leader }, |leader| ReadError::Unconfirmed { leader }));
-            };
+            let Ok(outcome) = attempt else { return Err(self.timeout_error()) };
             match outcome {
                 Ok(result) => return Ok(result),
                 Err((error, Some(unused))) if error != ReadError::Stopped && Instant::now() < deadline => {
@@ -232,6 +232,11 @@ impl<M: StateMachine> Proposer<M> {
             }
             self.wait_to_retry().await;
         }
+    }
+
+    pub(super) fn timeout_error(&self) -> ReadError {
+        let leader = self.node.observe().borrow().leader;
+        leader.map_or(ReadError::NotLeader { leader }, |leader| ReadError::Unconfirmed { leader })
     }
 
     /// Calls `query` on a background thread, unless the deadline passes while it is queued.

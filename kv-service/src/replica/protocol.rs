@@ -45,6 +45,8 @@ pub(super) enum Request {
     Moved(NodeId, String),
     /// A preferred member asks for leadership.
     Lead(LeadRequest),
+    /// The response head is a `standing::Fitness`. Releases before 0.1.10 respond with `Retry`.
+    Fitness,
 }
 
 impl Request {

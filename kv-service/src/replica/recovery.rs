@@ -14,8 +14,9 @@ use raft_net::{ConnectionError, Dialer, Local};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use super::comparison::Verdicts;
 use super::health::Health;
-use super::{ExtraOptions, FolderError, Options, lock};
+use super::{DataDirError, ExtraOptions, Options, terms};
 use crate::node::bootstrap::{GREETING_TIMEOUT, Introduction, Statement};
 use crate::node::data_dir::{
     DataDirectory, Opened, Peers, Transition, error_sinks, generate_cluster_id, superseded_file,
@@ -30,7 +31,7 @@ const SPLIT_BRAIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 pub enum RecoverError {
     /// The directory cannot be used, for example because its replica is still running.
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    DataDir(#[from] DataDirError),
     /// The recovery was rejected and had no effect. The message gives the cause and the fix.
     #[error("recovery: nothing has changed: {0}")]
     Refused(String),
@@ -63,7 +64,16 @@ impl Survivor {
         }
         let directory = DataDirectory::lock(&options.dir)?;
         let (sinks, errors) = error_sinks();
-        let opened = directory.open(&extra.log, &sinks, Peers::Unknown)?;
+        let mut opened = directory.open(&extra.log, &sinks, Peers::Unknown)?;
+        if let Some(problem) = Verdicts::load(directory.side_files(), opened.node_id, extra, false).problem()
+        {
+            return Err(RecoverError::Refused(format!(
+                "recover another replica, restore a backup, or remove the following file. Cause: {problem}"
+            )));
+        }
+        // The lost majority may have elected leaders that this replica has never heard of.
+        let state = &mut opened.recovered.hard_state;
+        state.current_term = terms::after(state.current_term);
         let mut recovery = recover_alone(
             opened.node_id,
             &opened.recovered,
@@ -202,7 +212,7 @@ pub(super) async fn watch_for_split_brain(connector: Arc<dyn Connector>, local: 
                 ));
             }
         }
-        *lock(&health.split_brain) = problem;
+        *health.split_brain.lock() = problem;
         sleep(SPLIT_BRAIN_CHECK_INTERVAL).await;
     }
 }

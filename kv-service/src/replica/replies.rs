@@ -5,12 +5,10 @@
 //! necessary because a replica may apply an entry before learning that the entry holds a local caller's command.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use raft_core::driver::Applied;
 use raft_core::types::EntryId;
-
-use super::lock;
 
 pub(super) struct Replies<R>(Mutex<State<R>>);
 
@@ -36,7 +34,7 @@ impl<R> Replies<R> {
 
     /// Buffers a reply if any command is pending.
     pub(super) fn offer(&self, Applied { id, reply }: Applied<R>) {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         if !state.waiting.is_empty() {
             state.count += 1;
             state.buffered.push_back((id, Some(reply)));
@@ -44,14 +42,14 @@ impl<R> Replies<R> {
     }
 
     pub(super) fn hold(&self) -> Hold<'_, R> {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         let start_count = state.count;
         *state.waiting.entry(start_count).or_default() += 1;
         Hold { replies: self, start_count }
     }
 
     pub(super) fn take(&self, id: EntryId) -> Option<Applied<R>> {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         let at = state.buffered.binary_search_by_key(&id.index, |(entry, _)| entry.index).ok()?;
         state.buffered[at].1.take().map(|reply| Applied { id, reply })
     }
@@ -59,7 +57,7 @@ impl<R> Replies<R> {
 
 impl<R> Drop for Hold<'_, R> {
     fn drop(&mut self) {
-        let State { count, buffered, waiting } = &mut *lock(&self.replies.0);
+        let State { count, buffered, waiting } = &mut *self.replies.0.lock();
         if let Some(others @ 1..) = waiting.remove(&self.start_count).map(|holds| holds - 1) {
             waiting.insert(self.start_count, others);
         }

@@ -18,6 +18,7 @@ use super::health::{Health, state_problem};
 use super::members::address::AddressRecorder;
 use super::protocol::{Change, Request, SupportedVersions, UPGRADE_MARK};
 use super::schemas::Schemas;
+use super::standing::Fitness;
 use super::upgrade_snapshot::OldEntries;
 use super::versions::Versions;
 use crate::node::calls::forward::Forwarder;
@@ -83,7 +84,14 @@ impl<M: StateMachine> RequestHandler<M> {
     }
 
     pub(super) async fn seek_leadership(self: Arc<Self>, files: SideFiles) {
-        self.preference().run(files, || ready(self.states_differ().then_some(Obstacle::Diverged))).await;
+        let obstacle = || match self.comparison.standing.current().fitness() {
+            _ if self.states_differ() => Some(Obstacle::Diverged),
+            Fitness::Unsound => Some(Obstacle::Diverged),
+            Fitness::Stuck => Some(Obstacle::Slow),
+            Fitness::WithoutTask => Some(Obstacle::TaskPanicked),
+            Fitness::Fit => None,
+        };
+        self.preference().run(files, || ready(obstacle())).await;
     }
 
     fn preference(&self) -> Preference<'_, M> {
@@ -163,6 +171,7 @@ impl<M: StateMachine> Handler for RequestHandler<M> {
                 this.comparison.record_agreement(digest_request, agreed, false).await;
                 respond(responder, None::<()>);
             })),
+            Some(Request::Fitness) => respond(responder, Some(self.comparison.standing.current().fitness())),
             Some(Request::Stuck) => respond(responder, self.health.cluster_problem()),
             Some(Request::Propose(attempt)) => return self.propose(attempt, request.tail, responder),
             Some(Request::ChangeMembers(change)) => {

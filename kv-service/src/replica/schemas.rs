@@ -6,11 +6,12 @@
 //! not gated on a cluster version.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use raft_core::configuration::Configuration;
 use raft_core::error::ProposeError;
 use raft_core::node::NodeHandle;
@@ -24,7 +25,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::protocol::Request;
 use super::records::RecordFile;
 use super::shape::Shapes;
-use super::{lock, versions};
+use super::versions;
 use crate::node::calls::forward::Forwarder;
 use crate::node::data_dir::{SideFiles, SmallFile};
 
@@ -122,7 +123,7 @@ impl Schemas {
     }
 
     pub(super) fn local_shapes_for(&self, versions: impl IntoIterator<Item = u32>) -> ByVersion {
-        let state = &mut lock(&self.state);
+        let state = &mut self.state.lock();
         let shapes = |version| Some((version, Shapes::clone(&*self.local_shapes(state, version)?)));
         versions.into_iter().filter_map(shapes).collect()
     }
@@ -142,7 +143,7 @@ impl Schemas {
         }
         let mut has_current_data = false;
         if let Some(members) = members {
-            let recorded = lock(&self.state).recorded.own.clone();
+            let recorded = self.state.lock().recorded.own.clone();
             let highest = recorded.keys().next_back().copied().unwrap_or(self.binary_version);
             let first = snapshot.map_or(Some(1), versions::application_version).unwrap_or(highest);
             let last = versions::application_version(members).unwrap_or(highest);
@@ -161,13 +162,13 @@ impl Schemas {
 
     /// Whether a state field changed between `String` and a byte string since the previous run.
     pub(super) fn has_retyped_text(&self) -> bool {
-        let written = lock(&self.state).recorded.own.get(&self.binary_version).cloned();
+        let written = self.state.lock().recorded.own.get(&self.binary_version).cloned();
         let local = self.local_shapes_for([self.binary_version]).remove(&self.binary_version);
         written.zip(local).is_some_and(|(written, local)| written.state_changes(&local).has_retyped_text)
     }
 
     fn check_version(&self, version: u32, written: &Shapes, members: &Configuration) -> Result<(), String> {
-        let state = &mut lock(&self.state);
+        let state = &mut self.state.lock();
         let Some(local) = self.local_shapes(state, version) else { return Ok(()) };
         let changes = written.changes(&local);
         if let Some(misread) = changes.misread() {
@@ -206,9 +207,9 @@ impl Schemas {
         let Some(local) = self.local_shapes_for([self.binary_version]).remove(&self.binary_version) else {
             return;
         };
-        let before = lock(&self.state).recorded.own.insert(self.binary_version, local.clone());
+        let before = self.state.lock().recorded.own.insert(self.binary_version, local.clone());
         if before != Some(local) {
-            self.file.store(|| lock(&self.state).recorded.clone()).await;
+            self.file.store(|| self.state.lock().recorded.clone()).await;
         }
     }
 
@@ -237,7 +238,7 @@ impl Schemas {
     pub(super) fn join_rejection(&self, response: &[u8], members: &Configuration) -> Option<String> {
         let version = versions::application_version(members).unwrap_or(self.binary_version);
         let theirs = postcard::from_bytes::<ByVersion>(response).ok()?.remove(&version)?;
-        let state = &mut lock(&self.state);
+        let state = &mut self.state.lock();
         let changes = self.local_shapes(state, version)?.changes(&theirs);
         let misread = changes
             .misread()
@@ -251,15 +252,15 @@ impl Schemas {
     }
 
     async fn record_member(&self, from: NodeId, theirs: ByVersion, forwarder: &Forwarder) {
-        let before = lock(&self.state).recorded.members.insert(from, theirs.clone());
+        let before = self.state.lock().recorded.members.insert(from, theirs.clone());
         self.recompute_differences(forwarder);
         if before != Some(theirs) {
-            self.file.store(|| lock(&self.state).recorded.clone()).await;
+            self.file.store(|| self.state.lock().recorded.clone()).await;
         }
     }
 
     fn recompute_differences(&self, forwarder: &Forwarder) {
-        let state = &mut *lock(&self.state);
+        let state = &mut *self.state.lock();
         let Some(members) = forwarder.observed.borrow().configuration.clone() else { return };
         let current = versions::application_version(&members).unwrap_or(self.binary_version);
         state.recorded.members.retain(|id, _| *id != forwarder.id && members.member(*id).is_some());
@@ -384,7 +385,7 @@ impl Schemas {
     }
 
     fn refusal(&self, command: &[u8], version: u32) -> Option<(NodeId, ProposeError)> {
-        let state = &mut *lock(&self.state);
+        let state = &mut *self.state.lock();
         let local = self.local_shapes(state, version)?;
         state.differing.iter().filter(|other| other.version == version).find_map(|other| {
             match other.misread {
@@ -398,7 +399,7 @@ impl Schemas {
     }
 
     fn warn_unsupported(&self, id: NodeId) {
-        let state = &mut *lock(&self.state);
+        let state = &mut *self.state.lock();
         let other = state.differing.iter().find(|other| other.id == id && other.misread.is_none());
         if let Some(DifferingMember { name, .. }) = other.filter(|_| state.reported.insert(id)) {
             tracing::warn!(
@@ -408,13 +409,13 @@ impl Schemas {
     }
 
     pub(super) fn problem(&self) -> Option<String> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         conflict(&state, state.current)
     }
 
     /// Describes any type conflict at `version`. A conflict is harmless until the cluster moves to that version.
     pub(super) fn conflict(&self, version: u32) -> Option<String> {
-        conflict(&lock(&self.state), version)
+        conflict(&self.state.lock(), version)
     }
 
     /// Prevents further writes, and wakes the calls that still wait for the first exchange.

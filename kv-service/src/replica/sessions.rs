@@ -6,7 +6,6 @@
 //! Applications store these types in snapshots and replies, so their encoding must never change.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +16,7 @@ pub type SessionId = u128;
 
 /// Remembers each client's latest request and its reply of type `R`, so that the client can retry on any replica.
 ///
-/// Keep it as a field of the replicated state, and change it only in `apply`. A client opens a session with one command,
+/// Keep it as a field of the replicated state, and change it only in `apply`. A [`SessionClient`](super::SessionClient) opens a session with one command,
 /// numbers its requests in ascending order, and retries each under the same number until it has a reply. It needs one
 /// session for each request that it has in flight.
 ///
@@ -93,6 +92,11 @@ impl<R> Sessions<R> {
         id
     }
 
+    /// The open sessions, from which a simulation's command generator can pick.
+    pub fn ids(&self) -> impl Iterator<Item = SessionId> {
+        self.sessions.keys().copied()
+    }
+
     /// Frees a session that its client no longer needs. Does nothing if it has expired.
     pub fn close(&mut self, id: SessionId) {
         if let Some(session) = self.sessions.remove(&id) {
@@ -137,7 +141,7 @@ impl<R: Clone> Sessions<R> {
         request: u64,
         execute: impl FnOnce() -> R,
     ) -> Result<R, SessionError> {
-        let Ok(reply) = self.try_apply(id, request, || Ok::<R, Infallible>(execute()));
+        let Ok(reply) = self.try_apply(id, request, || Ok::<R, !>(execute()));
         reply
     }
 

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use raft_core::block::Block;
 use raft_core::fs::StdFs;
-use raft_core::node::{self, ExtraParts};
+use raft_core::node::{self, Hooks, NodeHandle, NodeTask};
 use raft_core::state_machine::StateMachine;
 use raft_net::Local;
 use raft_net::connector::Listener;
 use tokio::sync::{broadcast, oneshot, watch};
 use tokio::task::spawn_blocking;
 
-use super::comparison::Comparison;
+use super::comparison::{Comparison, Verdicts};
 use super::ending::{self, ExitWatcher};
 use super::gate::Gate;
 use super::members::address::AddressRecorder;
@@ -23,16 +23,16 @@ use super::requests::{HandlerParts, RequestHandler};
 use super::schemas::{Reflection, Schemas};
 use super::stop::Resources;
 use super::upgrade_snapshot::OldEntries;
-use super::{ExtraOptions, Options, Replica, join_blocking, recovery, streams, versions};
+use super::{ExtraOptions, Options, Replica, join_blocking, recovery, streams, terms, versions};
 use crate::node::bootstrap::{self, Newcomer, Rules, SurvivorSearch};
-use crate::node::data_dir::{DataDirectory, FORMAT, Peers};
+use crate::node::data_dir::{DataDirectory, FORMAT, Opened, Peers};
 use crate::node::proposals::Tags;
 use crate::node::remedies::RemedyTexts;
 use crate::node::wiring::{NodeParts, RunningNode};
 use crate::node::{Host, Os, StartError, calls, disk_space, promise};
 
 /// A hook that initializes the state machine. Runs on a blocking thread, after the data directory is locked.
-type Attach<M> = fn(&mut M, &mut ExtraParts<M>) -> Result<(), StartError>;
+type Attach<M> = fn(&mut M, &mut Hooks<M>) -> Result<(), StartError>;
 
 pub(super) async fn start<M: StateMachine>(
     options: Options,
@@ -64,19 +64,22 @@ fn launch<M: StateMachine>(
 ) -> Result<Replica<M>, StartError> {
     let max_entry_bytes = connected.raft.max_entry_bytes;
     let (local, connector) = (connected.local.clone(), Arc::clone(&connected.connector));
-    let snapshot_configuration = connected.opened.newest_snapshot().configuration.as_deref();
-    let snapshot_version = snapshot_configuration.and_then(versions::application_version).unwrap_or(1);
+    let snapshot_version = snapshot_version(&connected.opened);
     let version = connected.opened.configuration().map_or(1, |members| supported.version_in(members));
     let observers = Observers::new(supported.newest);
     let mut parts = observers.parts();
     attach(&mut state_machine, &mut parts)?;
+    let is_on_disk = state_machine.durably_applied().is_some();
+    parts.founding_term = terms::founding(is_on_disk);
+    let verdicts = Verdicts::load(directory.side_files(), local.node_id, extra, is_on_disk);
     let replay_check = ReplayCheck::load(directory.side_files(), local.node_id);
     let replay = replay_check.prepare(version, &mut parts);
     let RunningNode { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
-        connected.start(&Os, state_machine, parts)?;
+        connected.start(&Os, state_machine, parts, std::convert::identity)?;
 
     let Observers { replies, tags, old_entries, applied } = observers;
-    let comparison = Comparison::new(node.clone(), forwarder.clone(), extra.compare_interval, replay_check);
+    let comparison =
+        Comparison::new(node.clone(), forwarder.clone(), extra.compare_interval, replay_check, verdicts);
     let addresses = Arc::new(AddressRecorder::new(&node, &forwarder, &connector, &local));
     let handler_parts = HandlerParts {
         supported,
@@ -88,14 +91,11 @@ fn launch<M: StateMachine>(
     };
     let requests = Arc::new(RequestHandler::new(&node, &forwarder, handler_parts));
     let (wait_reason_tx, waiting) = watch::channel(None);
-    let (exit_tags, wait_reason, observed) = (Arc::clone(&tags), waiting.clone(), node.observe());
-    let stop_reason = move || wait_reason.borrow().clone().filter(|_| observed.borrow().cluster_id.is_some());
-    let restored = node.applied_index();
     let rpc_server = calls::Server::start(streams, Arc::clone(&requests));
     let replica = Replica {
-        exit: ExitWatcher::watch(task, move || exit_tags.last_seen().max(restored), stop_reason),
+        exit: watch_exit(task, &node, Arc::clone(&tags), waiting.clone()),
         proposer: Proposer {
-            node,
+            node: node.clone(),
             forwarder,
             replies,
             tags,
@@ -108,6 +108,7 @@ fn launch<M: StateMachine>(
         comparison: Arc::clone(&requests.comparison),
         schemas: Arc::clone(&requests.schemas),
         health: Arc::clone(&requests.health),
+        standing: requests.comparison.standing.clone(),
         changer: Arc::clone(&requests.changer),
         local,
         connector,
@@ -117,13 +118,29 @@ fn launch<M: StateMachine>(
         traffic,
         resources: Resources::new(rpc_server, port_closed, Arc::clone(&directory)),
     };
-    let dir = directory.path().to_owned();
-    replica.resources.spawn(disk_space::run(StdFs, dir, replica.node().clone(), log_reserve));
+    replica.resources.spawn(disk_space::run(StdFs, directory.path().into(), node, log_reserve));
     replica.resources.spawn(addresses.run());
     replica.resources.spawn(requests.seek_leadership(directory.side_files()));
     replica.spawn_checks(replay, snapshot_version);
     replica.spawn_lifecycle_task(&directory, extra.create_at_once, wait_reason_tx);
     Ok(replica)
+}
+
+fn snapshot_version(opened: &Opened) -> u32 {
+    let configuration = opened.newest_snapshot().configuration.as_deref();
+    configuration.and_then(versions::application_version).unwrap_or(1)
+}
+
+fn watch_exit<M: StateMachine>(
+    task: NodeTask,
+    node: &NodeHandle<M>,
+    tags: Arc<Tags<M::Reply>>,
+    wait_reason: watch::Receiver<Option<String>>,
+) -> ExitWatcher {
+    let observed = node.observe();
+    let stop_reason = move || wait_reason.borrow().clone().filter(|_| observed.borrow().cluster_id.is_some());
+    let restored = node.applied_index();
+    ExitWatcher::watch(task, move || tags.last_seen().max(restored), stop_reason)
 }
 
 impl<M: StateMachine> Replica<M> {
@@ -143,7 +160,13 @@ impl<M: StateMachine> Replica<M> {
             Arc::clone(&self.health),
         ));
         let health = Arc::clone(&self.health);
-        self.resources.spawn(health.run(node.clone(), forwarder.clone(), Arc::clone(&self.versions)));
+        self.resources.spawn(health.run(
+            node.clone(),
+            forwarder.clone(),
+            Arc::clone(&self.versions),
+            self.standing.clone(),
+        ));
+        self.resources.spawn(self.standing.clone().run(node.clone(), forwarder.clone()));
     }
 
     /// Spawns the task that joins the cluster and drives version upgrades. The task stops this replica if disaster
@@ -164,6 +187,7 @@ impl<M: StateMachine> Replica<M> {
             peers: forwarder.calls.peers().clone(),
             creates_at_once,
             newest_version: versions::FIRST_CLUSTER_VERSION,
+            earlier_backup: None,
         };
         let search = SurvivorSearch {
             connector: Arc::clone(&self.connector),
@@ -210,12 +234,12 @@ impl<R: Send + 'static> Observers<R> {
     }
 
     /// Configures the node to notify these observers, and to clone the state in the background.
-    fn parts<M: StateMachine<Reply = R>>(&self) -> ExtraParts<M> {
+    fn parts<M: StateMachine<Reply = R>>(&self) -> Hooks<M> {
         let replies = Arc::clone(&self.replies);
         let tags = Arc::clone(&self.tags);
         let old_entries = Arc::clone(&self.old_entries);
         let blocks = self.applied.clone();
-        let mut parts = ExtraParts::default();
+        let mut parts = Hooks::default();
         parts.freezes_in_background = true;
         parts.unclaimed = Some(Arc::new(move |applied| {
             if let Some(untagged) = tags.offer(applied) {

@@ -30,7 +30,7 @@ impl<A> Drop for StateCopy<A> {
         let start = Instant::now();
         self.0 = None;
         if start.elapsed() >= SLOW_DROP_THRESHOLD {
-            raft_log::release_free_memory();
+            raft_log::internal::release_free_memory();
         }
     }
 }

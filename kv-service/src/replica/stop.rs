@@ -1,7 +1,8 @@
 //! Replica shutdown: drains the calls, transfers leadership, then releases the port, the database and the data directory.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use raft_core::error::Halt;
 use raft_core::state_machine::StateMachine;
 use tokio::runtime::Handle;
@@ -9,7 +10,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
-use super::{Replica, Stopped, deadline, ending, lock};
+use super::{Replica, Stopped, deadline, ending};
 use crate::node::data_dir::DataDirectory;
 use crate::node::{calls, peer_records, wiring};
 
@@ -51,7 +52,7 @@ impl Resources {
 
     /// Runs `task` until the replica stops.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        if let Some(held) = &mut *lock(&self.held) {
+        if let Some(held) = &mut *self.held.lock() {
             held.tasks.spawn(task);
         }
     }
@@ -85,10 +86,10 @@ impl<M: StateMachine> Replica<M> {
     /// If the node's task panicked.
     pub async fn stop_shared(&self) -> Result<(), Halt> {
         let Resources { runtime, in_use, stop_task, held } = &self.resources;
-        let held = lock(held).take();
+        let held = held.lock().take();
         if let Some(held) = held {
             self.proposer.gate.close();
-            lock(stop_task).spawn_on(self.release(held), runtime);
+            stop_task.lock().spawn_on(self.release(held), runtime);
         }
         in_use.closed().await;
         self.exit.result().await

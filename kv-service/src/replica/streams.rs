@@ -12,6 +12,7 @@ use tokio::sync::{broadcast, watch};
 use tokio::task::{JoinError, JoinHandle};
 
 use super::application::{Application, Simple, codec};
+use super::standing::{Facts, Standing};
 
 /// The number of applied blocks buffered for slow subscribers.
 pub(super) const BUFFERED_BLOCKS: usize = 1024;
@@ -39,6 +40,7 @@ impl<A: Application<Command: fmt::Debug> + fmt::Debug> fmt::Debug for Event<A> {
 /// 1024 batches in memory, so drop it when you no longer need it.
 pub struct Events<A: Application> {
     node: NodeHandle<Simple<A>>,
+    standing: Standing,
     blocks: broadcast::Receiver<Block>,
     /// The newest block that the stream has received.
     block: Option<Block>,
@@ -49,13 +51,25 @@ pub struct Events<A: Application> {
 }
 
 impl<A: Application> Events<A> {
-    pub(super) const fn new(node: NodeHandle<Simple<A>>, blocks: broadcast::Receiver<Block>) -> Self {
-        Self { node, blocks, block: None, delivered: None, clone_task: None }
+    pub(super) const fn new(
+        node: NodeHandle<Simple<A>>,
+        standing: Standing,
+        blocks: broadcast::Receiver<Block>,
+    ) -> Self {
+        Self { node, standing, blocks, block: None, delivered: None, clone_task: None }
     }
 
     /// Waits for the next event. Returns `None` once the replica has stopped. Cancel-safe.
     pub async fn next(&mut self) -> Option<Event<A>> {
         loop {
+            if !self.standing.current().serves() {
+                self.delivered = None;
+                let mut observed = self.node.observe();
+                tokio::select! {
+                    () = self.standing.wait_for(Facts::serves) => {}
+                    _ = observed.wait_for(|_| false) => return None,
+                }
+            }
             let Some(delivered) = self.delivered else { return self.full_state_event().await };
             match &self.block {
                 Some(block) if block.first_index() > delivered.next() => self.delivered = None,

@@ -12,10 +12,11 @@
 //! therefore contains only command versions that every member has allowed.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use raft_core::RoleName;
 use raft_core::configuration::{Configuration, MemberChange};
 use raft_core::error::ReadError;
@@ -28,7 +29,6 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::comparison::Comparison;
 use super::health::state_problem;
-use super::lock;
 use super::proposals::Proposer;
 use super::protocol::{Difference, Request, SupportedVersions};
 use super::schemas::Schemas;
@@ -238,7 +238,7 @@ impl<M: StateMachine> Versions<M> {
     /// callers do not wait for an upgrade.
     pub(super) async fn advertised(&self) -> Advertised {
         let term = self.forwarder.observed.borrow().term;
-        if matches!(&*lock(&self.obstacle), Some((at, _, Obstacle::Diverged(_))) if *at == term) {
+        if matches!(&*self.obstacle.lock(), Some((at, _, Obstacle::Diverged(_))) if *at == term) {
             return Advertised { now: SupportedVersions { allowed: 1, ..self.supported }, expected: 1 };
         }
         self.local_versions().await
@@ -308,7 +308,7 @@ impl<M: StateMachine> Versions<M> {
         let poll = async || self.poll(self.local_versions().await, members, UNRESPONSIVE_AFTER).await;
         let VersionPoll { allowed: version, mut pending, .. } = poll().await;
         if Some(version) <= application_version(members) {
-            *lock(&self.obstacle) = None;
+            *self.obstacle.lock() = None;
             return RAISE_INTERVAL;
         }
         if let Some(conflict) = self.schemas.conflict(version) {
@@ -341,7 +341,7 @@ impl<M: StateMachine> Versions<M> {
             pending = if after.pending.is_empty() { round.missing() } else { after.pending };
         }
         if !pending.is_empty() {
-            let obstacle = &mut *lock(&self.obstacle);
+            let obstacle = &mut *self.obstacle.lock();
             let since = match obstacle {
                 Some((at, _, Obstacle::Diverged(_))) if *at == term => return RAISE_INTERVAL,
                 Some((at, _, Obstacle::Pending { since, .. })) if *at == term => *since,
@@ -356,7 +356,7 @@ impl<M: StateMachine> Versions<M> {
         let plan = |now: &Configuration| {
             (now == members).then(|| (ids().map(raise).collect(), notes(version, ids()))).ok_or(())
         };
-        *lock(&self.obstacle) = None;
+        *self.obstacle.lock() = None;
         if change_members(&self.node, None, Instant::now(), plan).await.is_ok() {
             tracing::info!(version, "raised the application version");
         }
@@ -365,7 +365,7 @@ impl<M: StateMachine> Versions<M> {
 
     fn block_upgrade(&self, term: Term, version: u32, reason: String) {
         let report = format!("cannot upgrade to version {version}, because {reason}");
-        let before = lock(&self.obstacle).replace((term, version, Obstacle::Diverged(report.clone())));
+        let before = self.obstacle.lock().replace((term, version, Obstacle::Diverged(report.clone())));
         if !matches!(before, Some((_, _, Obstacle::Diverged(_)))) {
             tracing::error!("{report}");
         }
@@ -374,7 +374,7 @@ impl<M: StateMachine> Versions<M> {
     /// Why this replica, as the leader, does not raise the version.
     pub(super) fn obstacle(&self, status: &NodeStatus, members: &Configuration) -> Option<String> {
         let term = self.forwarder.observed.borrow().term;
-        let obstacle = lock(&self.obstacle);
+        let obstacle = self.obstacle.lock();
         let (version, pending, since) = match obstacle.as_ref().filter(|(at, ..)| *at == term)? {
             (_, _, Obstacle::Diverged(report)) => return Some(report.clone()),
             (_, version, Obstacle::Pending { members, since }) => (version, members, since),
@@ -420,7 +420,7 @@ impl<M: StateMachine> Versions<M> {
     pub(super) async fn wait_for_required_upgrade(&self, version: u32, deadline: Instant) -> bool {
         let Err(blocker) = self.wait_for_upgrade(version, deadline).await else { return true };
         let before = self.refusal();
-        *lock(&self.refusal) = blocker.map(|blocker| Refusal { version, blocker, at: Instant::now() });
+        *self.refusal.lock() = blocker.map(|blocker| Refusal { version, blocker, at: Instant::now() });
         if let Some(report) = self.refusal()
             && before.as_ref() != Some(&report)
         {
@@ -432,7 +432,7 @@ impl<M: StateMachine> Versions<M> {
     /// Reports which member caused a recent `TooNew` error, because the error itself cannot carry the name.
     pub(super) fn refusal(&self) -> Option<String> {
         let current = self.supported.version_in(self.forwarder.observed.borrow().configuration.as_deref()?);
-        let refusal = lock(&self.refusal);
+        let refusal = self.refusal.lock();
         let Refusal { version, blocker: (member, advice), at } = refusal.as_ref()?;
         if *version != current || at.elapsed() >= REPORT_REFUSAL_FOR {
             return None;

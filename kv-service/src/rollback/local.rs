@@ -15,7 +15,7 @@ use crate::backup::etcd::directory::EtcdDirectory;
 use crate::backup::{Backup, BackupError, data_dir};
 use crate::config::RollbackConfig;
 use crate::membership::restored::{self, Seed};
-use crate::node::data_dir::{DataDirectory, FolderError, SmallFile, superseded_file};
+use crate::node::data_dir::{DataDirError, DataDirectory, SmallFile, superseded_file};
 use crate::node::layout::{self, Contents, ETCD_DATABASE, ETCD_WAL, ROLLBACK_RECEIPT};
 use crate::takeover::fence::Fence;
 
@@ -48,12 +48,12 @@ pub(super) fn examine(
 
 /// Replaces advice that is meant for a restore or for startup. The wrapped error still decides the exit code.
 fn explain_corruption(error: anyhow::Error) -> anyhow::Error {
-    let problem = match (error.downcast_ref(), error.downcast_ref::<FolderError>()) {
+    let problem = match (error.downcast_ref(), error.downcast_ref::<DataDirError>()) {
         (Some(BackupError::Damaged { path, reason }), _) => format!("{}: damaged: {reason}", path.display()),
         (_, Some(cause)) if cause.is_corruption() => cause.to_string(),
         _ => return error,
     };
-    error.context(format!("{}; {REPLACE_ADVICE}", FolderError::without_advice(problem)))
+    error.context(format!("{}; {REPLACE_ADVICE}", DataDirError::without_advice(problem)))
 }
 
 fn no_data_message(dir: &Path) -> String {

@@ -72,6 +72,8 @@ pub(crate) fn export(
         "Keep the member stopped. Copy the exports to every member, and run kvd rollback install there."
             .to_owned(),
     ];
+    let lost_limits = data.as_ref().and_then(|data| convert::lost_limits(&data.backup));
+    lines.extend(lost_limits.map(|limits| format!("etcd has no limits, so the rollback loses {limits}.")));
     lines.extend(data.into_iter().flat_map(|data| data.warnings));
     Ok(lines)
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Result, bail};
 use raft_core::configuration::{self, Configuration, MemberRole};
-use raft_net::Places;
+use raft_net::KnownAddresses;
 
 use super::position::{Log, Member};
 use crate::config::{RollbackConfig, Url};
@@ -14,7 +14,7 @@ use crate::node::data_dir::{SideFiles, SmallFile};
 
 pub(super) struct PeerUrls<'a> {
     /// Where this node last reached the other members.
-    places: Places,
+    places: KnownAddresses,
     in_etcd: Vec<Url>,
     in_flags: &'a [Url],
     pub(super) warnings: Vec<String>,

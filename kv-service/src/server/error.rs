@@ -65,9 +65,6 @@ impl ConnectionError {
         match self {
             // A truncated frame is normal when a client crashes, so it needs no warning.
             Self::Frame(FrameError::Truncated { .. }) => false,
-            // A client whose hello gets no response retries with protocol version 0, in case the node supports only
-            // that version. Refusing this probe is normal.
-            Self::Refused(HelloRefusal::Protocol { client, .. }) if client.newest == 0 => false,
             // The server logs one aggregate warning for these connections.
             Self::NoMemory => false,
             // The listener logs a refused certificate.

@@ -256,7 +256,10 @@ async fn admit(
             Err(refusal @ Refusal::Access(_)) => {
                 return Err(HelloRefusal::Credentials { name, reason: refusal.to_string() });
             }
-            Err(refusal) => return Err(HelloRefusal::NotReady { name, reason: refusal.to_string() }),
+            Err(refusal) => {
+                let reason = service.login_obstacle().unwrap_or_else(|| refusal.to_string());
+                return Err(HelloRefusal::NotReady { name, reason });
+            }
         },
     };
     if let Some(Credentials::Token(token)) = &hello.credentials

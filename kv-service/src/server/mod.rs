@@ -209,7 +209,10 @@ impl Server {
         if capacity == Capacity::Available {
             let (tasks, workers) = (&mut self.clients.connections, self.context.service.workers());
             match shared {
-                Some(thread) => tasks.spawn_on(placement::share_thread(workers.clone(), connection), thread),
+                Some(thread) => {
+                    let shared = placement::share_thread(workers.clone(), || true, connection);
+                    tasks.spawn_on(async { _ = shared.await }, thread)
+                }
                 None => tasks.spawn(connection),
             };
         } else {

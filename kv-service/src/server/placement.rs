@@ -1,4 +1,4 @@
-//! Chooses which thread runs a connection.
+//! Chooses which thread runs a connection, or one of its watch streams.
 //!
 //! On a machine with few cores, waking another thread costs more than serving a small request. A connection therefore
 //! runs on the consensus thread as long as its requests are cheap, and moves to the worker threads temporarily when
@@ -45,59 +45,79 @@ pub(super) async fn accept_for<T>(thread: Option<&Handle>, accept: impl Future<O
     .await
 }
 
-/// Runs a connection, moving it to the workers and back as needed. Must be spawned on the consensus thread.
-pub(super) async fn share_thread(
+/// Runs a connection or a stream, moving it to the workers and back as needed. It stays on the workers while `may_share`
+/// is false. Must be spawned on the consensus thread. Returns `None` if the node shuts down.
+pub(super) async fn share_thread<T: Send + 'static>(
     workers: Workers,
-    mut connection: Pin<Box<impl Future<Output = ()> + Send + 'static>>,
-) {
+    may_share: impl Fn() -> bool + Clone + Send + Sync + 'static,
+    mut task: Pin<Box<impl Future<Output = T> + Send + ?Sized + 'static>>,
+) -> Option<T> {
     let mut polls_to_measure = MAX_MEASURED_POLLS;
-    while poll_fn(|context| poll_inline(connection.as_mut(), &mut polls_to_measure, context)).await
-        == Exit::Migrate
-    {
-        let on_worker = workers.run(async move {
-            let mut stay = Box::pin(sleep(WORKER_STAY_TIME));
-            let exit = poll_fn(|context| {
-                WANTS_WORKER.set(false);
-                match connection.as_mut().poll(context) {
-                    Poll::Ready(()) => Poll::Ready(Exit::Closed),
-                    Poll::Pending if WANTS_WORKER.get() => {
-                        stay.set(sleep(WORKER_STAY_TIME));
-                        Poll::Pending
-                    }
-                    Poll::Pending => stay.as_mut().poll(context).map(|()| Exit::Migrate),
-                }
-            });
-            (exit.await == Exit::Migrate).then_some(connection)
+    loop {
+        let inline = poll_fn(|context| match may_share() {
+            true => poll_inline(task.as_mut(), &mut polls_to_measure, context),
+            false => Poll::Ready(Exit::Migrate),
         });
-        let Some(returned) = on_worker.await.flatten() else { return };
-        connection = returned;
+        if let Exit::Done(output) = inline.await {
+            return Some(output);
+        }
+        let may_share = may_share.clone();
+        let on_worker = async move { (stay_on_worker(task.as_mut(), may_share).await, task) };
+        match workers.run(on_worker).await? {
+            (Exit::Done(output), _) => return Some(output),
+            (Exit::Migrate, returned) => task = returned,
+        }
     }
 }
 
-/// Moves the calling connection off the consensus thread. Call this before slow work.
+async fn stay_on_worker<T>(
+    mut task: Pin<&mut (impl Future<Output = T> + ?Sized)>,
+    may_share: impl Fn() -> bool,
+) -> Exit<T> {
+    let mut stay = Box::pin(sleep(WORKER_STAY_TIME));
+    poll_fn(move |context| {
+        WANTS_WORKER.set(false);
+        match task.as_mut().poll(context) {
+            Poll::Ready(output) => Poll::Ready(Exit::Done(output)),
+            Poll::Pending if WANTS_WORKER.get() => {
+                stay.set(sleep(WORKER_STAY_TIME));
+                Poll::Pending
+            }
+            Poll::Pending if may_share() => stay.as_mut().poll(context).map(|()| Exit::Migrate),
+            Poll::Pending => Poll::Pending,
+        }
+    })
+    .await
+}
+
+/// Whether the caller is a task of the consensus thread.
+pub(super) fn is_on_consensus_thread(workers: &Workers) -> bool {
+    workers.shared_thread().is_some_and(|shared| shared.id() == Handle::current().id())
+}
+
+/// Moves the calling connection or stream off the consensus thread. Call this before slow work.
 pub(super) async fn leave_consensus_thread() {
     WANTS_WORKER.set(true);
     yield_now().await;
 }
 
-#[derive(PartialEq, Eq)]
-enum Exit {
-    Closed,
+enum Exit<T> {
+    Done(T),
     Migrate,
 }
 
-fn poll_inline(
-    connection: Pin<&mut impl Future<Output = ()>>,
+fn poll_inline<T>(
+    task: Pin<&mut (impl Future<Output = T> + ?Sized)>,
     polls_to_measure: &mut u8,
     context: &mut Context<'_>,
-) -> Poll<Exit> {
+) -> Poll<Exit<T>> {
     let used = ROUND_TIME.get();
     if used >= MAX_INLINE_ROUND_TIME {
         return Poll::Ready(Exit::Migrate);
     }
     WANTS_WORKER.set(false);
     let (began, cpu_before) = (Instant::now(), (*polls_to_measure > 0).then(cpu_time));
-    let polled = connection.poll(context);
+    let polled = task.poll(context);
     let took = began.elapsed();
     ROUND_TIME.set(used + took);
     if used < MAX_INLINE_POLL_TIME && used + took >= MAX_INLINE_POLL_TIME {
@@ -112,7 +132,7 @@ fn poll_inline(
         && cpu_before.is_some_and(|before| cpu_time() >= before + MAX_INLINE_POLL_TIME);
     match polled {
         Poll::Pending if is_expensive || WANTS_WORKER.get() => Poll::Ready(Exit::Migrate),
-        polled => polled.map(|()| Exit::Closed),
+        polled => polled.map(Exit::Done),
     }
 }
 
@@ -143,6 +163,7 @@ mod tests {
         let on_consensus_thread = move || thread::current().id() == consensus_thread;
         consensus.block_on(share_thread(
             Workers::new(runtime.handle().clone(), None),
+            || true,
             Box::pin(async move {
                 let (at_first, began) = (on_consensus_thread(), cpu_time());
                 while cpu_time() - began < 2 * MAX_INLINE_POLL_TIME {}

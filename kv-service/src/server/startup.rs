@@ -4,7 +4,6 @@
 //! do at any node that has not caught up. Native clients wait while the node reads its disk. While it waits for its peers
 //! or for memory, which may never end, they fail with that reason.
 
-use std::convert::Infallible;
 use std::future::ready;
 use std::io;
 use std::sync::Arc;
@@ -79,7 +78,7 @@ impl StartupPort {
     }
 
     /// Accepts connections until the future is dropped.
-    pub(crate) async fn serve(&mut self, listener: &mut dyn Listener) -> Infallible {
+    pub(crate) async fn serve(&mut self, listener: &mut dyn Listener) -> ! {
         sleep(QUIET_START_TIME).await;
         loop {
             self.connections.wait_within_limit().await;

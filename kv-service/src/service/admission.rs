@@ -9,14 +9,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kv_client::command::{Command, CommandError, Field, MAX_COPIED_BYTES, MAX_RESULT_BYTES, Outcome, UserId};
-use kv_client::protocol::{Answer, BadRequest, Reason, Refusal};
+use kv_client::protocol::{Answer, BadRequest, Body, Reason, Refusal};
 use raft_core::node::Submitted;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 
 use super::Service;
 use super::isolation::budget::Share;
 use super::isolation::fairness::{Permit, Work};
+use super::isolation::role_limits::Unapplied;
 use super::reply::Reply;
 use super::request::{Effect, Request, margin_before};
 use crate::limits::{
@@ -32,6 +33,8 @@ pub(super) struct Admitted {
     pub(super) results: Option<Share>,
     /// The maximum size of whole results that the node has memory for.
     pub(super) result_bytes: Option<usize>,
+    /// The existing values that the write copies, if its user has limits.
+    pub(super) copied_bytes: u64,
     permits: Vec<Permit>,
 }
 
@@ -98,6 +101,27 @@ impl Service {
         }
     }
 
+    /// On the leader, counts a write towards the limits of its user's roles.
+    pub(super) fn admit_to_roles(
+        &self,
+        request: &Request,
+        reply: &Reply,
+    ) -> Result<Option<Unapplied>, Refusal> {
+        if !matches!(request.body, Body::Write { .. }) || !request.is_change() || self.is_follower() {
+            return Ok(None);
+        }
+        let Some(roles) = self.parts.shared.activity.roles.of(request.context.caller.user) else {
+            return Ok(None);
+        };
+        self.role_accounts.admit(roles, request.charge(reply.copied_bytes()), Instant::now()).map(Some)
+    }
+
+    /// Whether a write's copies count towards a rate. They fill the history like written bytes.
+    fn counts_copies(&self, request: &Request) -> bool {
+        request.effect == Effect::Copies
+            && self.parts.shared.activity.roles.of(request.context.caller.user).is_some()
+    }
+
     fn deletion_may_not_fit(&self, request: &Request) -> bool {
         request.costs.deletes_many && self.parts.memory.lacks_deletion_reserve()
     }
@@ -135,6 +159,7 @@ impl Service {
         if request.costs.reads_ranges
             || request.context.caller.wants_whole_results
             || self.deletion_may_not_fit(request)
+            || self.counts_copies(request)
         {
             return None;
         }
@@ -173,6 +198,11 @@ impl Service {
         };
         if caller.wants_whole_results && request.costs.returns_values {
             admitted.result_bytes = Some(self.result_size_limit(request).await?);
+        }
+        if self.counts_copies(request)
+            && let Ok(Command::Transaction(transaction)) = Command::parse_wide(&request.command)
+        {
+            admitted.copied_bytes = self.clone_store().await?.copied_bytes(&transaction);
         }
         for (work, size) in scan.into_iter().chain(known_work(request)) {
             admitted.permits.push(self.permits.acquire(&client.permits, work, size).await);

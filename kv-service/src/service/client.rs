@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use kv_client::command::UserId;
+use kv_client::command::{Keys, UserId};
 use tokio::time::Instant;
 
 use super::isolation::budget::{Account, Budget, Share, Use};
@@ -52,8 +52,18 @@ impl Client {
         })
     }
 
-    /// Counts calls that arrived at `now`, for `kvctl top`.
+    /// See [`Meter::log_denial`].
+    pub(crate) fn log_denial(&self, user: UserId, kind: &str, keys: Option<Keys<'_>>) {
+        if let Some(meter) = &self.meter {
+            meter.log_denial(user, kind, keys);
+        }
+    }
+
+    /// Counts calls that arrived at `now`, for `kvctl top`, and charges the connection's memory to their user.
     pub(crate) fn count_calls(&self, user: UserId, calls: usize, now: Instant) {
+        if user != UserId::NONE {
+            self.memory.set_user(user);
+        }
         if let Some(meter) = &self.meter {
             meter.count_calls(user, calls as u64, now);
         }

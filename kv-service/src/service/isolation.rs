@@ -3,3 +3,4 @@
 pub(super) mod backpressure;
 pub(super) mod budget;
 pub(super) mod fairness;
+pub(super) mod role_limits;

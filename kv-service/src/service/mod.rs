@@ -22,13 +22,14 @@ mod requests;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use kv_client::command::UserId;
 use kv_client::protocol::{Answer, Body, Consistency, Leader, Member, Reason, Refusal};
+use parking_lot::Mutex;
 use raft_core::RoleName;
 use raft_core::error::{ProposeError, ReadError};
 use raft_core::node::{NodeHandle, Observation, Submitted};
@@ -62,12 +63,10 @@ use reporting::top::{LastScan, Load, SlowLog, Stage};
 pub(crate) use reporting::top::{Meter, Trace, WatchGuard};
 use request::Effect;
 pub(crate) use request::{Caller, Request, RequestContext};
-use requests::forward::OldLeader;
 pub(crate) use requests::forward::WriteCheckError;
 use requests::lease_ids::LeaseIds;
 pub(crate) use requests::leases::AFTER_ALL_KEYS;
 use requests::login::Logins;
-use requests::login::cluster_credentials;
 use requests::reads::{Read, ReadTarget};
 pub(crate) use requests::renewals::Renewed;
 use requests::writes::Identity;
@@ -101,8 +100,8 @@ pub(crate) struct Service {
     load: Arc<Load>,
     last_scan: LastScan,
     unreported_alarms: cluster::alarms::Unreported,
-    old_leader: OldLeader,
     admissions: Arc<Admissions>,
+    role_accounts: Arc<isolation::role_limits::RoleAccounts>,
     /// The random number generator for jitter and new member ids.
     rng: Mutex<Rng>,
     lease_ids: LeaseIds,
@@ -130,7 +129,7 @@ pub(crate) struct Parts {
     pub(crate) tags: Arc<Tags<store::Applied>>,
     /// The seed for jitter and generated ids.
     pub(crate) seed: u64,
-    /// Connects to the client ports of nodes that run an old release.
+    /// Connects to nodes that are not members.
     pub(crate) connector: Arc<dyn Connector>,
     pub(crate) log: Arc<LogStats>,
     pub(crate) traffic: Arc<Statistics>,
@@ -197,8 +196,8 @@ impl Service {
             requests: Arc::default(),
             grpc_calls: Arc::default(),
             unreported_alarms: cluster::alarms::Unreported::default(),
-            old_leader: OldLeader::default(),
             admissions: Arc::default(),
+            role_accounts: Arc::default(),
             logins: Logins::default(),
             was_full: AtomicBool::new(false),
             backup_downloads: Arc::new(Semaphore::new(MAX_BACKUPS_PER_NODE)),
@@ -298,10 +297,13 @@ impl Service {
     /// control.
     fn execute(self: &Arc<Self>, request: Request, reply: Reply) -> Submitted {
         let user = request.context.caller.user;
-        if let Err(refusal) = self.check(&request) {
-            reply.send(self.refused(refusal));
-            return Submitted::done();
-        }
+        let reply = match self.check(&request).and_then(|()| self.admit_to_roles(&request, &reply)) {
+            Ok(unapplied) => reply.with_unapplied(unapplied),
+            Err(refusal) => {
+                reply.send(self.refused(refusal));
+                return Submitted::done();
+            }
+        };
         let identity = self.identity(&request);
         if request.context.caller.forwards && request.needs_leader() && self.is_follower() {
             self.forward(identity, request, reply);
@@ -346,14 +348,15 @@ impl Service {
                 self.spawn_member_request(request, user, reply.in_task(share));
             }
             Body::ChangeAccess(change) => self.change_access(change, user, reply.in_task(share)),
+            Body::ChangePassword { current, new } => {
+                self.change_password(current, new, user, reply.in_task(share))
+            }
             Body::Access => self.show_access(user, reply.in_task(share)),
+            Body::RoleUsage => self.show_role_usage(user, reply.in_task(share)),
             Body::MoveLeader { to } => {
                 self.spawn_member_request(MemberRequest::Leader { to }, user, reply.in_task(share))
             }
-            Body::Members => {
-                let members = Answer::Members(self.members());
-                reply.send(self.response(Ok(members), Bytes::new()));
-            }
+            Body::Members => reply.send(self.response(Ok(Answer::Members(self.members())), Bytes::new())),
         }
         Submitted::done()
     }
@@ -381,6 +384,9 @@ impl Service {
             return Err(Refusal::NotApplied(Reason::NothingApplied));
         }
         self.admit(request.context.caller.user, &request.body).map_err(Refusal::Access)?;
+        if request.reads_local_keys() {
+            self.check_caught_up()?;
+        }
         let grows = matches!(request.effect, Effect::Grows | Effect::Copies);
         if grows && role == RoleName::Leader && self.is_out_of_space() {
             self.report_no_space();

@@ -11,10 +11,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kv_client::command::UserId;
 use kv_client::protocol::{
-    self, Answer, BadRequest, Body, ChangeRefusal, NodeReport, NodeStatus, Reason, Refusal, decode_head,
-    encode_head,
+    self, Answer, BadRequest, Body, ChangeRefusal, NodeStatus, Reason, Refusal, decode_head, encode_head,
 };
-use kv_client::{Client, Options};
 use raft_core::node::Submitted;
 use raft_core::types::{EntryId, LogIndex, NodeId, Term};
 use raft_net::{PeerStream, open_stream};
@@ -24,12 +22,12 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::reply::{CallId, Reply, ReplySink, ServiceResponse};
 use super::request::millis_until;
-use super::{Caller, Request, RequestContext, Service, StatusMessage, Use, cluster_credentials};
+use super::{Caller, Request, RequestContext, Service, StatusMessage, Use};
 use crate::limits::top::PEER_COUNTS_TIMEOUT;
 use crate::limits::{CLAIM_TIMEOUT, PEER_PING_INTERVAL, PEER_STATUS_TIMEOUT};
 use crate::membership::roster::{Applicant, Edit};
 use crate::node::bootstrap::GREETING_TIMEOUT;
-use crate::node::calls::{CallError, Handler, Message, Origin, Responder, Verdict, call_once};
+use crate::node::calls::{Handler, Message, Origin, Responder, Verdict, call_once};
 use crate::node::preference::LeadRequest;
 use crate::node::proposals::Attempt;
 use crate::tasks::workers::spawn;
@@ -54,11 +52,9 @@ pub(super) enum PeerRequest {
     Edit { deadline_ms: u32, user: UserId, edit: Edit },
     /// Measures the round-trip time. Every release replies with a refusal, which is enough for timing.
     Ping,
-    /// Requests the counts for `kvctl top`, which are the tail of the response. Release 0.1.2 refuses it as
-    /// undecodable.
+    /// Requests the counts for `kvctl top`, which are the tail of the response.
     Counts,
-    /// Asks whether the node is stalled; the response tail is a `bool`. Release 0.1.3 rejects this and all later
-    /// variants.
+    /// Asks whether the node is stalled; the response tail is a `bool`.
     Progress,
     /// Triggers an immediate divergence check.
     Compare,
@@ -238,7 +234,7 @@ impl Handler for Service {
 
 /// Whether the leader appends a log entry for this request and returns its index.
 pub(super) const fn appends_entry(body: &Body) -> bool {
-    matches!(body, Body::Write { .. } | Body::ChangeAccess(_))
+    matches!(body, Body::Write { .. } | Body::ChangeAccess(_) | Body::ChangePassword { .. })
 }
 
 impl Service {
@@ -328,45 +324,16 @@ impl Service {
         self.call_members(&PeerRequest::AdmitRecorded(member)).await;
     }
 
-    /// Requests the status of a member over its peer port.
-    pub(super) async fn query_member(&self, id: NodeId) -> Result<Option<StatusMessage>, CallError> {
-        let request = PeerRequest::Status.encode(Bytes::new());
-        let response =
-            self.parts.forwarder.calls.call(id, None, request, sleep(self.status_timeout())).await?;
-        Ok(decode_status(response.message))
-    }
-
     /// Requests the status of a member. Returns `None` if the member does not answer in time.
-    pub(crate) async fn member_report(&self, id: NodeId, client_address: &str) -> Option<NodeReport> {
-        match self.query_member(id).await {
-            Err(CallError::OldPeer) => self
-                .query_old_peer(client_address, cluster_credentials(&self.parts.shared.access))
-                .await
-                .map(NodeReport::from),
-            response => response.ok()?.map(|message| message.report),
-        }
+    pub(super) async fn query_member(&self, id: NodeId) -> Option<StatusMessage> {
+        let request = PeerRequest::Status.encode(Bytes::new());
+        let response = self.parts.forwarder.calls.call(id, None, request, sleep(self.status_timeout())).await;
+        decode_status(response.ok()?.message)
     }
 
     /// Requests the status of a node that is not a member yet. Returns `None` if no node answers at this address.
     pub(crate) async fn query_non_member(&self, peer_address: &str) -> Option<NodeStatus> {
-        let (connector, local) = (&*self.parts.connector, self.local());
-        if let Some(stream) = open_stream(connector, peer_address, local, GREETING_TIMEOUT).await.ok()? {
-            return query_status(stream).await.map(|message| message.report.status);
-        }
-        let greeting = raft_net::greet(connector, peer_address, local, GREETING_TIMEOUT).await.ok()?;
-        // The request has no credentials, because a non-member must not learn this node's token.
-        self.query_old_peer(&greeting.hello.body.client_address, None).await
-    }
-
-    /// Requests the status on the client port, for releases that support only peer protocol 1.
-    async fn query_old_peer(
-        &self,
-        address: &str,
-        credentials: Option<protocol::Credentials>,
-    ) -> Option<NodeStatus> {
-        let (options, connector) =
-            (Options { credentials, ..Options::default() }, Arc::clone(&self.parts.connector));
-        let client = Client::with_connector([address], options, connector).ok()?;
-        client.with_deadline(self.status_timeout()).status(address).await.ok()
+        let stream = open_stream(&*self.parts.connector, peer_address, self.local(), GREETING_TIMEOUT).await;
+        Some(query_status(stream.ok()??).await?.status)
     }
 }

@@ -13,6 +13,7 @@ use super::admission::Admitted;
 use super::cancellation::Cancellation;
 use super::client::Client;
 use super::isolation::budget::{Share, Use};
+use super::isolation::role_limits::Unapplied;
 use super::reporting::top::{Stage, Trace, WatchGuard};
 use super::request::{Request, timeout_refusal};
 use crate::limits::TASK_COST_BYTES;
@@ -82,6 +83,7 @@ pub(crate) struct Reply {
     is_read: bool,
     admitted: Option<Box<Admitted>>,
     _growth: GrowthPermit,
+    _unapplied: Option<Unapplied>,
     /// The memory charged for a request that runs in its own task. See [`in_task`](Self::in_task).
     _memory: Option<Arc<Share>>,
     trace: Option<Trace>,
@@ -96,6 +98,7 @@ impl Reply {
             is_read: false,
             admitted: None,
             _growth: GrowthPermit::NONE,
+            _unapplied: None,
             _memory: None,
             trace: None,
             _watching: None,
@@ -140,9 +143,18 @@ impl Reply {
         Self { _growth: growth, ..self }
     }
 
+    pub(super) fn with_unapplied(self, unapplied: Option<Unapplied>) -> Self {
+        Self { _unapplied: unapplied, ..self }
+    }
+
     /// The maximum size of unpaginated results that the node has memory for. See [`Admitted::result_bytes`].
     pub(super) fn result_bytes(&self) -> Option<usize> {
         self.admitted.as_ref()?.result_bytes
+    }
+
+    /// See [`Admitted::copied_bytes`].
+    pub(super) fn copied_bytes(&self) -> u64 {
+        self.admitted.as_ref().map_or(0, |admitted| admitted.copied_bytes)
     }
 
     /// Charges the memory for `request` and its task until the reply is dropped.

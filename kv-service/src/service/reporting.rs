@@ -1,6 +1,7 @@
 //! Reports the node's health, status, metrics and load.
 
 pub(super) mod availability;
+mod credentials;
 pub(super) mod elections;
 mod full_disk;
 pub(super) mod guards;

@@ -9,14 +9,15 @@ use kv_client::command::{
     Command, CommandError, Delete, Keys, Limits, MAX_COPIED_BYTES, MAX_VALUE_BYTES, Operation, Put, Query,
     Transaction, UserId,
 };
-use kv_client::protocol::{Body, Reason, Refusal};
+use kv_client::protocol::{Body, Consistency, Reason, Refusal};
 use tokio::time::Instant;
 
 use super::isolation::budget::Share;
+use super::isolation::role_limits::Charge;
 use super::reporting::top::RequestKeys;
 use crate::limits::{CHANGE_COST_BYTES, MAX_FORWARD_MARGIN_TIME};
 use crate::node::proposals::Attempt;
-use crate::store::{ExtraCommand, VERSION_3};
+use crate::store::{AlarmCommand, KEY_OVERHEAD_BYTES, MAX_HEADER_BYTES, VERSION_3, VERSION_7};
 
 /// A request with a valid command, session tag or query.
 pub(crate) struct Request {
@@ -170,9 +171,28 @@ impl Request {
         }
     }
 
+    /// What a write counts towards the limits of its user's roles.
+    pub(super) fn charge(&self, copied_bytes: u64) -> Charge {
+        let bytes = self.command.len() as u64;
+        let growth = self.growth().map_or(0, |_| bytes + self.costs.operations.max(1) * KEY_OVERHEAD_BYTES);
+        Charge { log_bytes: MAX_HEADER_BYTES as u64 + bytes + copied_bytes, growth }
+    }
+
     /// The refusal that the client receives if the request times out.
     pub(crate) fn timeout_refusal(&self) -> Refusal {
         timeout_refusal(self.is_change())
+    }
+
+    /// Whether a client asks for keys without a leader's confirmation that they are current.
+    pub(super) fn reads_local_keys(&self) -> bool {
+        let Caller { user, is_serializable, .. } = self.context.caller;
+        let is_local = match &self.body {
+            Body::Read { consistency, .. } => *consistency == Consistency::Serializable,
+            Body::Write { .. } => is_serializable && self.effect == Effect::None,
+            Body::Watch(query) => query.revision > 0,
+            _ => false,
+        };
+        is_local && user != UserId::CLUSTER
     }
 
     /// Whether only the leader can serve the request.
@@ -213,7 +233,7 @@ fn classify(
 ) -> Result<(Effect, Costs, u32), CommandError> {
     let mut costs = Costs::default();
     let effect = match body {
-        Body::Write { tag: None } if ExtraCommand::parse(command).is_some() => {
+        Body::Write { tag: None } if AlarmCommand::parse(command).is_some() => {
             return Ok((Effect::NoGrowth, costs, VERSION_3));
         }
         Body::Write { tag } => {
@@ -225,7 +245,7 @@ fn classify(
             let effect = match &command {
                 Command::Transaction(transaction) if transaction.is_read_only() => Effect::None,
                 command if command.copies_values() => Effect::Copies,
-                command if command.needs_room() => Effect::Grows,
+                command if command.grows_store() => Effect::Grows,
                 _ => Effect::NoGrowth,
             };
             match &command {
@@ -237,9 +257,8 @@ fn classify(
                 Command::RevokeLease { .. } => costs.deletes_many = true,
                 _ => {}
             }
-            let version =
-                if is_wide && effect != Effect::None { VERSION_3 } else { command.needed_version() };
-            return Ok((effect, costs, version));
+            let encoding_version = if is_wide && effect != Effect::None { VERSION_3 } else { 1 };
+            return Ok((effect, costs, command.needed_version().max(encoding_version)));
         }
         _ if !command.is_empty() => {
             return Err(CommandError::TrailingBytes { found: command.len() as u64 });
@@ -251,7 +270,12 @@ fn classify(
         Body::Watch(query) => {
             read_limits.check_range(&query.start, &query.end, &query.after).map(|()| Effect::None)?
         }
-        Body::ChangeAccess(change) => change.check().map(|()| Effect::NoGrowth)?,
+        Body::ChangeAccess(change) => {
+            return change.check().map(|()| (Effect::NoGrowth, costs, change.needed_version()));
+        }
+        Body::ChangePassword { new, .. } => {
+            return new.check_password().map(|()| (Effect::NoGrowth, costs, VERSION_7));
+        }
         _ => Effect::NoGrowth,
     };
     Ok((effect, costs, 0))

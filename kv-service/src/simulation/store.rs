@@ -12,14 +12,16 @@ mod commands;
 mod lock;
 mod oracle;
 mod server;
+mod usage;
 
 use std::io;
 use std::ops::{ControlFlow, Range};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use kv_client::command::Outcome;
+use parking_lot::Mutex;
 use raft_core::Options;
 use raft_core::block::{Block, EntryRef};
 use raft_core::snapshot::SnapshotView;
@@ -72,32 +74,26 @@ impl StateMachine for CheckedStore {
 
     fn apply(&mut self, batch: &[Block], replies: &mut Vec<Applied>) -> Result<(), ApplyError> {
         let mut applied = Vec::new();
-        lock(&self.store).apply(batch, &mut applied)?;
+        self.store.lock().apply(batch, &mut applied)?;
         for (entry, applied) in batch.iter().flat_map(Block::entries).zip(&applied) {
-            lock(&self.oracle).check_reply(&entry, applied)?;
+            self.oracle.lock().check_reply(&entry, applied)?;
         }
-        lock(&self.oracle).check_hash(lock(&self.store).checkpoint())?;
+        self.oracle.lock().check_hash(self.store.lock().checkpoint())?;
         replies.append(&mut applied);
         Ok(())
     }
 
     fn cost(&self, entry: &EntryRef<'_>) -> u64 {
-        lock(&self.store).cost(entry)
+        self.store.lock().cost(entry)
     }
 
     fn freeze(&self) -> Box<dyn SnapshotView> {
-        lock(&self.store).freeze()
+        self.store.lock().freeze()
     }
 
     fn restore(&mut self, reader: &mut dyn io::Read) -> Result<(), ApplyError> {
-        lock(&self.store).restore(reader)
+        self.store.lock().restore(reader)
     }
-}
-
-/// Locks a shared value. The lock is always free, because all parts of a simulated cluster run on
-/// one thread.
-fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.try_lock().expect("the simulation is single-threaded")
 }
 
 fn reply_hash(applied: &Applied) -> u64 {
@@ -149,7 +145,7 @@ fn run(seed: u64) -> u64 {
     let application = Arc::new(SimulatedApp::new(&plan.setup.options));
     plan.setup.application = Some(Arc::clone(&application) as _);
     run_seed(seed, &plan).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
-    lock(&application.oracle).lock.refused
+    application.oracle.lock().lock.refused
 }
 
 #[test]

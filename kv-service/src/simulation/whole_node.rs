@@ -31,9 +31,10 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
 use std::panic;
-use std::sync::{Mutex, Once};
+use std::sync::Once;
 
 use ledger::{Summary, Violation};
+use parking_lot::Mutex;
 use scenario::{
     IDLE_SCENARIOS, PREFERENCE_SCENARIOS, SCENARIOS, SILENT_SCENARIOS, SLOW_LINK_SCENARIOS, Scenario,
 };
@@ -85,10 +86,10 @@ fn run_all(
         }
         let result = run(seed, scenario);
         let flow = if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) };
-        results.lock().unwrap().insert(seed, result);
+        results.lock().insert(seed, result);
         flow
     });
-    results.into_inner().unwrap()
+    results.into_inner()
 }
 
 /// Runs the seeds selected by `KV_SCENARIO`, and panics on a violation. Returns the total count of each event.
@@ -207,6 +208,9 @@ fn whole_nodes_keep_the_guarantees_of_etcd_under_faults() {
             "old machines",
             "hanging majorities",
             "restores",
+            "restores on each machine",
+            "restores beside running members",
+            "returns after a restore",
             "wiped lone founders",
             "restored revisions",
             "restored times",

@@ -3,10 +3,14 @@
 //! The store checks permissions when it applies a command and on each read, so a revocation takes effect at the same log
 //! entry on every node.
 
+mod initial;
+mod limits;
 mod lookup;
 mod readable;
 mod restore;
 mod shared;
+#[cfg(test)]
+mod tests;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,12 +18,13 @@ use std::fmt;
 
 use kv_client::command::{
     AccessChange, AccessError, AccessList, Command, KeyRange, Keys, Operation, PasswordHash, Permission,
-    Query, ROOT, Transaction, UserId,
+    Properties, Query, ROOT, RoleLimits, Transaction, UserId,
 };
 use serde::{Deserialize, Serialize};
 
 use super::Store;
 use super::keys::Leases;
+pub(super) use limits::Scope;
 pub use shared::SharedAccess;
 
 /// The users and roles of a cluster.
@@ -34,6 +39,9 @@ pub struct Access {
     secret: Option<[u8; 32]>,
     users: BTreeMap<UserId, User>,
     roles: BTreeMap<String, Vec<Permission>>,
+    /// Only of roles that have a limit. They have their own record in a snapshot.
+    #[serde(skip)]
+    limits: BTreeMap<String, RoleLimits>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -197,6 +205,7 @@ impl Access {
             AccessChange::RemoveRole { name } => {
                 self.protect_root(ROOT, name)?;
                 self.roles.remove(name).ok_or(AccessError::RoleUnknown)?;
+                self.limits.remove(name);
                 for user in self.users.values_mut() {
                     user.roles.remove(name);
                 }
@@ -204,12 +213,8 @@ impl Access {
             AccessChange::Permit { role, permission } => {
                 insert_permission(self.roles.get_mut(role).ok_or(AccessError::RoleUnknown)?, permission);
             }
-            AccessChange::Forbid { role, start, end } => {
-                let permissions = self.roles.get_mut(role).ok_or(AccessError::RoleUnknown)?;
-                let keys = KeyRange { start, end };
-                let found = permissions.iter().position(|known| known.keys() == keys);
-                permissions.remove(found.ok_or(AccessError::PermissionUnknown)?);
-            }
+            AccessChange::Forbid { role, start, end } => self.forbid(role, KeyRange { start, end })?,
+            AccessChange::Limit { role, bytes, write_rate } => self.limit(role, *bytes, *write_rate)?,
         }
         self.secret.get_or_insert(*secret);
         (self.revision, self.changed_at) = (self.revision + 1, entry);
@@ -238,6 +243,13 @@ impl Access {
         }
         // Replace the secret, because any client could read the old one while authentication was disabled.
         (self.enabled, self.secret) = (true, Some(*secret));
+        Ok(())
+    }
+
+    fn forbid(&mut self, role: &str, keys: KeyRange<'_>) -> Result<(), AccessError> {
+        let permissions = self.roles.get_mut(role).ok_or(AccessError::RoleUnknown)?;
+        let found = permissions.iter().position(|known| known.keys() == keys);
+        permissions.remove(found.ok_or(AccessError::PermissionUnknown)?);
         Ok(())
     }
 
@@ -328,7 +340,25 @@ impl Rights<'_> {
             // Without this check, a user could attach a key to another user's lease. If the lease's owner
             // may not write that key, the owner could no longer renew or revoke the lease.
             used.lease.map_or(Ok(()), check_lease)?;
-            if used.writes { self.check_write(used.keys, used.returns_values) } else { self.read(used.keys) }
+            self.check_operation(used)
+        })
+    }
+
+    /// The first keys of a transaction that the user may not use, apart from those of its leases.
+    pub(crate) fn first_denied<'t>(self, transaction: &'t Transaction<'_>) -> Option<Keys<'t>> {
+        let compared = transaction
+            .compare
+            .iter()
+            .map(|comparison| comparison.keys)
+            .find(|keys| self.read(*keys).is_err());
+        compared.or_else(|| {
+            transaction.then.iter().chain(&transaction.or_else).find_map(|operation| {
+                if let Operation::Transaction(nested) = operation {
+                    return self.first_denied(nested);
+                }
+                let used = operation.properties()?;
+                self.check_operation(used).is_err().then_some(used.keys)
+            })
         })
     }
 
@@ -357,11 +387,12 @@ impl Rights<'_> {
         }
     }
 
-    /// Checks a write. If its result contains the previous values, the user must also be allowed to
-    /// read them.
-    fn check_write(self, keys: Keys<'_>, returns_values: bool) -> Result<(), AccessError> {
-        self.check(AccessMode::Write, keys)?;
-        if returns_values { self.read(keys) } else { Ok(()) }
+    /// If the result of a write contains the previous values, the user must also be allowed to read them.
+    fn check_operation(self, used: Properties<'_>) -> Result<(), AccessError> {
+        if used.writes {
+            self.check(AccessMode::Write, used.keys)?;
+        }
+        if used.returns_values { self.read(used.keys) } else { Ok(()) }
     }
 
     fn check(self, wanted: AccessMode, keys: Keys<'_>) -> Result<(), AccessError> {
@@ -433,142 +464,4 @@ fn covers<'a, I: Iterator<Item = KeyRange<'a>>>(ranges: impl Fn() -> I, wanted: 
         }
     }
     true
-}
-
-#[cfg(test)]
-mod tests {
-    use kv_client::command::{Comparison, Put, Target};
-
-    use super::*;
-
-    const PASSWORD: PasswordHash = PasswordHash { iterations: 1, salt: [0; 16], hash: [0; 32] };
-
-    fn permission(start: &str, end: &str, rights: &str) -> Permission {
-        let (read, write) = (rights.contains('r'), rights.contains('w'));
-        Permission { start: start.into(), end: end.into(), read, write }
-    }
-
-    /// Enables authentication with two users: `root`, and `ann`, who has `permissions`. Also returns the id of `ann`.
-    fn access(permissions: &[(&str, &str, &str)]) -> (Access, UserId) {
-        let mut access = Access::default();
-        let name = |name: &str| name.to_owned();
-        let mut changes = vec![
-            AccessChange::AddUser { name: name(ROOT), password: Some(PASSWORD) },
-            AccessChange::GrantRole { user: name(ROOT), role: name(ROOT) },
-            AccessChange::AddUser { name: name("ann"), password: None },
-            AccessChange::AddRole { name: name("role") },
-            AccessChange::GrantRole { user: name("ann"), role: name("role") },
-            AccessChange::Enable,
-        ];
-        changes.extend(permissions.iter().map(|(start, end, rights)| AccessChange::Permit {
-            role: name("role"),
-            permission: permission(start, end, rights),
-        }));
-        for (entry, change) in changes.iter().enumerate() {
-            access.change(entry as u64 + 1, &[7; 32], change).unwrap();
-        }
-        let (ann, _) = access.find("ann").unwrap();
-        (access, ann)
-    }
-
-    fn range<'a>(start: &'a str, end: &'a str) -> Keys<'a> {
-        Keys::Range(KeyRange { start: start.as_bytes(), end: end.as_bytes() })
-    }
-
-    #[test]
-    fn a_user_may_use_the_keys_that_its_roles_permit() {
-        let (access, ann) = access(&[("a", "c", "rw"), ("c", "e", "r"), ("x", "", "r")]);
-        let rights = access.rights(ann).unwrap();
-        for (keys, read, write) in [
-            (Keys::One(b"a"), true, true),
-            (Keys::One(b"d"), true, false),
-            (Keys::One(b"e"), false, false),
-            (Keys::One(b"zz"), true, false),
-            (range("a", "c"), true, true),
-            (range("a", "d"), true, false),
-            (range("b", "e"), true, false),
-            (range("b", "e1"), false, false),
-            (range("y", ""), true, false),
-            (range("", ""), false, false),
-            (range("d", "d"), true, true),
-        ] {
-            assert_eq!(rights.check(AccessMode::Read, keys).is_ok(), read, "{keys:?}");
-            assert_eq!(rights.check(AccessMode::Write, keys).is_ok(), write, "{keys:?}");
-        }
-    }
-
-    #[test]
-    fn attaching_a_key_to_a_lease_needs_write_access_to_all_keys_of_the_lease() {
-        let (access, ann) = access(&[("a", "b", "w")]);
-        let put = |key| Operation::Put(Put { key, value: Some(b""), lease: Some(7), previous: false });
-        let then = vec![put(b"a1"), put(b"a2"), put(b"a3")];
-        let command = Command::Transaction(Transaction { then, ..Transaction::default() });
-        let mut keys = crate::store::keys::Keys::default();
-        let mut draft = keys.draft();
-        for (key, lease, allowed) in [(b"a4", 7, true), (b"b1", 8, true), (b"a5", 7, true), (b"b2", 7, false)]
-        {
-            keys.put(&mut draft, key, Some(b""), Some(lease));
-            assert_eq!(access.rights(ann).unwrap().command(&command, &keys.leases).is_ok(), allowed);
-        }
-    }
-
-    #[test]
-    fn a_transaction_needs_the_permissions_for_all_its_parts() {
-        let (access, ann) = access(&[("a", "b", "r"), ("b", "c", "w"), ("c", "d", "rw")]);
-        let rights = access.rights(ann).unwrap();
-        let allowed = |transaction: Transaction<'_>| rights.reads(&transaction).is_ok();
-        let put = |key, previous| {
-            Transaction::of(Operation::Put(Put { key, value: Some(b""), lease: Some(0), previous }))
-        };
-        assert!(allowed(put(b"b", false)) && allowed(put(b"c", true)));
-        assert!(
-            !allowed(put(b"a", false)) && !allowed(put(b"b", true)),
-            "the previous value must be readable"
-        );
-        assert!(!allowed(Transaction::of(Operation::Increment { key: b"b", delta: 1 })));
-        let nested = Operation::Transaction(put(b"a", false));
-        assert!(!allowed(put(b"c", false).or_else(nested)), "the else branch is checked too");
-        assert!(!allowed(put(b"c", false).when(Comparison::equal(b"b", Target::Value(b"1")))));
-    }
-
-    #[test]
-    fn changing_a_password_invalidates_the_old_user_id() {
-        let (mut access, ann) = access(&[]);
-        let change = AccessChange::SetPassword { name: "ann".to_owned(), password: PASSWORD };
-        access.change(50, &[8; 32], &change).unwrap();
-        assert_eq!(access.rights(ann).err(), Some(AccessError::LoggedOut));
-        assert!(access.rights(UserId(50)).unwrap().everything().is_err());
-        assert_eq!(access.secret(), Some(&[7; 32]), "the tokens of other users stay valid");
-        access.change(51, &[8; 32], &AccessChange::Enable).unwrap();
-        assert_eq!(access.secret(), Some(&[8; 32]), "all users must log in again");
-    }
-
-    #[test]
-    fn root_cannot_be_removed_while_auth_is_enabled() {
-        let (mut access, ann) = access(&[]);
-        let root = || ROOT.to_owned();
-        for change in [
-            AccessChange::RemoveUser { name: root() },
-            AccessChange::RevokeRole { user: root(), role: root() },
-            AccessChange::RemoveRole { name: root() },
-        ] {
-            assert_eq!(access.change(9, &[0; 32], &change), Err(AccessError::RootNeeded), "{change:?}");
-        }
-        assert_eq!(access.rights(UserId::NONE).err(), Some(AccessError::NoUser));
-        access.change(9, &[0; 32], &AccessChange::Disable).unwrap();
-        assert!(access.rights(UserId::NONE).unwrap().everything().is_ok());
-        assert!(access.rights(ann).unwrap().everything().is_ok());
-        access.change(9, &[0; 32], &AccessChange::RemoveUser { name: root() }).unwrap();
-        assert_eq!(access.change(9, &[0; 32], &AccessChange::Enable), Err(AccessError::NoRootUser));
-    }
-
-    #[test]
-    fn a_user_sees_only_itself() {
-        let (access, ann) = access(&[("a", "b", "r")]);
-        let list = access.list(ann).unwrap();
-        assert_eq!(list.users, [("ann".to_owned(), vec!["role".to_owned()])]);
-        assert_eq!(list.roles, [("role".to_owned(), vec![permission("a", "b", "r")])]);
-        assert_eq!(access.list(UserId::CLUSTER).unwrap().users.len(), 2);
-        assert!(access.list(UserId::NONE).is_err());
-    }
 }

@@ -1,9 +1,10 @@
 //! Node-local operation counters and memory accounting for the store. They reset at startup and are not replicated.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use kv_client::command::{Operation, Put};
+use parking_lot::Mutex;
 use raft_core::metrics::{Counter, Histogram};
 
 /// Counters shared by all copies of a store.
@@ -27,8 +28,13 @@ pub(crate) struct Activity {
     /// Time taken to write the state to a snapshot or backup.
     pub(crate) saves: Histogram,
     pub(crate) is_restoring: AtomicBool,
+    /// The state for the next restore, if it was loaded while its snapshot arrived.
+    pub(crate) early_load: Mutex<Option<super::Claim>>,
+    /// The number of such loads whose state is in memory.
+    pub(crate) early_loads: AtomicUsize,
     pub(crate) copies: Arc<super::Copies>,
     pub(crate) memory: super::footprint::MemoryState,
+    pub(crate) roles: super::role_gauges::RoleGauges,
 }
 
 impl Activity {

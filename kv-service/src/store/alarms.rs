@@ -1,10 +1,11 @@
 //! The cluster's NOSPACE and CORRUPT alarms. The store only records alarms; the service enforces them by refusing requests
 //! before they reach the log.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use kv_client::layout::Reader;
+use parking_lot::Mutex;
 
 /// The maximum number of active alarms; any more are ignored. Changing this requires a new cluster version.
 const MAX_ALARMS: usize = 64;
@@ -103,8 +104,7 @@ struct Published {
 
 impl SharedAlarms {
     pub(crate) fn list(&self) -> Vec<Alarm> {
-        // A panic never leaves an incomplete list, so a poisoned lock is safe to use.
-        self.0.list.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.list.lock().clone()
     }
 
     /// Whether an operator has raised an alarm of this kind.
@@ -113,7 +113,7 @@ impl SharedAlarms {
     }
 
     pub(super) fn set(&self, Alarms(alarms): &Alarms) {
-        self.0.list.lock().unwrap_or_else(PoisonError::into_inner).clone_from(alarms);
+        self.0.list.lock().clone_from(alarms);
         let manual = alarms.iter().filter(|alarm| !alarm.is_automatic);
         self.0.manual.store(manual.fold(0, |bits, alarm| bits | (1 << alarm.kind as u8)), Ordering::Release);
     }

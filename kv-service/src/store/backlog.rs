@@ -5,8 +5,9 @@
 //! each copy over, and keeps it briefly if a watch has yet to read it.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::keys::Keys;
@@ -47,8 +48,7 @@ struct State {
 
 impl Backlog {
     fn state(&self) -> MutexGuard<'_, State> {
-        // A panic never leaves the state invalid, so a poisoned lock is safe to use.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Starts retaining changes from `revision` on. Returns `false` if already started.

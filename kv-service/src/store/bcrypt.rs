@@ -1,6 +1,6 @@
 //! etcd-compatible bcrypt password hashes.
 //!
-//! [`PasswordHash`] is a released type and cannot gain an algorithm field (ADR 0020). From cluster version 3 on,
+//! The encoding of [`PasswordHash`] has no field for the algorithm. From cluster version 3 on,
 //! `iterations == 0` therefore means bcrypt, and `hash` holds bcrypt's 23 output bytes followed by the cost.
 
 use base64::Engine;

@@ -80,6 +80,7 @@ impl Builder {
             id,
             ttl_ms,
             granted: 0,
+            granter: 0,
             deadline: remaining_ms.saturating_mul(1000),
         });
     }

@@ -6,8 +6,8 @@
 //! The wall-clock time is present only if the envelope has the flag `WALL_TIME`. It is a little-endian u64, in
 //! milliseconds since 1970.
 //!
-//! The flag `WHOLE_RESULTS` requires cluster version 2, `WALL_TIME` version 5, and `PROPOSAL_TAG` version 6. [`Envelope`]
-//! is a released type and cannot gain fields (ADR 0020), so this module sets and reads the flags.
+//! The flag `WHOLE_RESULTS` requires cluster version 2, `WALL_TIME` version 5, and `PROPOSAL_TAG` version 6. Clients
+//! never set them, so they are not part of [`Envelope`].
 
 use std::ops::Range;
 
@@ -48,6 +48,9 @@ pub(crate) const VERSION_5: u32 = 5;
 
 /// The first cluster version with proposal tags in entries.
 pub(crate) const VERSION_6: u32 = 6;
+
+/// The first cluster version with limits for roles, and in which a lease records its granter.
+pub(crate) const VERSION_7: u32 = 7;
 
 /// A decoded entry.
 pub(crate) struct Entry<'a> {
@@ -96,14 +99,14 @@ pub(crate) fn encode_header(
     envelope: &Envelope,
     wants_whole_results: bool,
     wall_ms: Option<u64>,
-) -> SmallVec<[u8; 48]> {
-    let mut bytes = SmallVec::from_slice(&envelope.to_bytes());
+) -> SmallVec<u8, 48> {
+    let mut bytes = SmallVec::from(&envelope.to_bytes());
     if wants_whole_results {
         bytes[FLAGS_OFFSET] |= WHOLE_RESULTS;
     }
     if let Some(wall_ms) = wall_ms {
         bytes[FLAGS_OFFSET] |= WALL_TIME;
-        bytes.extend_from_slice(&wall_ms.to_le_bytes());
+        bytes.extend_from_slice_copy(&wall_ms.to_le_bytes());
     }
     bytes
 }

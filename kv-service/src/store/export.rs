@@ -1,6 +1,7 @@
 //! Exports and imports key versions in revision order. Used for etcd-format backups, for undo, and to find large deletions
 //! when sizing the history.
 
+use std::borrow::Cow;
 use std::io::{self, Write};
 use std::time::Duration;
 
@@ -87,8 +88,7 @@ fn base_versions(keys: &Keys) -> Vec<Version> {
     let start = keys.history_start();
     let mut base = Vec::with_capacity(keys.len() as usize + keys.count_changes_after(start));
     base.extend(keys.current().filter(|version| version.revision() <= start).cloned());
-    let first_changes = keys.history().filter(|change| !change.is_repeated);
-    base.extend(first_changes.filter_map(|change| change.old_since(start)).cloned());
+    base.extend(keys.history().filter_map(|change| keys.saved_base(change)).map(Cow::into_owned));
     base.sort_unstable_by_key(Version::revision);
     base
 }

@@ -191,7 +191,8 @@ impl Store {
         }
         let must_wait = match parse(entry) {
             Content::Command(Ok(Entry { command, .. })) => {
-                (free < 0 && command.needs_room()) || self.deletion_bytes(&command) > memory.deletion_budget()
+                (free < 0 && command.grows_store())
+                    || self.deletion_bytes(&command) > memory.deletion_budget()
             }
             Content::Format0(_) => free < 0,
             _ => false,

@@ -1,10 +1,10 @@
 //! Helpers for the backup fuzz targets: sample logs, and a check for restored stores.
 
 use kv_client::command::{
-    AccessChange, Comparison, Deadline, Delete, KeyRange, Keys, PasswordHash, Permission, Put, Query, ROOT,
-    RangeQuery, Relation, SessionTag, Target,
+    AccessChange, Comparison, Deadline, Delete, Envelope, KeyRange, Keys, Operation, PasswordHash,
+    Permission, Put, Query, ROOT, RangeQuery, Relation, SessionTag, Target,
 };
-use raft_core::block::BlockBuilder;
+use raft_core::block::{BlockBuilder, EntryKind};
 use raft_core::types::Term;
 
 use super::*;

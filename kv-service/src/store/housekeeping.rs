@@ -3,6 +3,8 @@
 
 use std::io::Read;
 use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::Duration;
 
 use raft_core::state_machine::ApplyError;
 
@@ -10,7 +12,7 @@ use super::footprint::ThrottledReader;
 use super::keys::{Keep, Relocation};
 use super::{Activity, Loaded, State, Store, cost};
 
-/// A snapshot that was decoded at startup, before the store was created.
+/// A snapshot that was decoded before the store restores it: at startup, or while it arrived.
 #[derive(Clone, Debug)]
 pub(crate) struct Preloaded(pub(super) Box<State>);
 
@@ -18,6 +20,42 @@ impl Preloaded {
     /// Returns `None` if the snapshot is invalid, leaving the normal restore path to report the error.
     pub(crate) fn read(reader: &mut dyn Read, activity: &Arc<Activity>) -> Option<Self> {
         read_state(reader, activity).ok().map(Box::new).map(Self)
+    }
+
+    /// Like [`read`](Self::read), but does not pause while the node is out of memory.
+    pub(crate) fn read_without_waiting(reader: &mut dyn Read) -> Option<Self> {
+        Some(Self(Box::new(Loaded::read(reader, Keep::Everything).ok()?.store.state)))
+    }
+}
+
+/// The right to take a [`Preloaded`] state from the thread that loads it. That thread also frees an unclaimed state.
+#[derive(Debug)]
+pub(crate) struct Claim(Sender<Sender<Preloaded>>);
+
+/// The loading thread's end of a [`Claim`].
+pub(crate) struct Offer(Receiver<Sender<Preloaded>>);
+
+impl Claim {
+    pub(crate) fn new() -> (Offer, Self) {
+        let (sender, receiver) = channel();
+        (Offer(receiver), Self(sender))
+    }
+
+    /// Waits for the load to end. Returns `None` if it has failed, or its state is gone.
+    pub(super) fn take(self) -> Option<Preloaded> {
+        let (sender, receiver) = channel();
+        self.0.send(sender).ok()?;
+        drop(self);
+        receiver.recv().ok()
+    }
+}
+
+impl Offer {
+    /// Keeps `state` until it is claimed, the claim is dropped, or `limit` has passed.
+    pub(crate) fn hold(self, state: Preloaded, limit: Duration) {
+        if let Ok(claimant) = self.0.recv_timeout(limit) {
+            drop(claimant.send(state));
+        }
     }
 }
 

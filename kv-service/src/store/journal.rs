@@ -19,10 +19,11 @@
 
 use std::collections::VecDeque;
 use std::error::Error;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 use kv_client::command::Command;
+use parking_lot::{Mutex, MutexGuard};
 use raft_core::block::{Block, BlockBuilder, BlockHeader, EntryKind, EntryRef};
 use raft_core::types::LogIndex;
 
@@ -232,8 +233,7 @@ impl Journal {
     }
 
     fn segments(&self) -> MutexGuard<'_, Segments> {
-        // A panic never leaves the segments invalid, so a poisoned lock is safe to use.
-        self.segments.lock().unwrap_or_else(PoisonError::into_inner)
+        self.segments.lock()
     }
 
     /// Resets the journal if the node has loaded a snapshot. `state` is the state before the next batch.

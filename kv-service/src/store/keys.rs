@@ -29,8 +29,8 @@ pub(crate) use browsing::{ChangeFilter, Changes, Level, LevelEntry, Revision};
 pub(super) use compaction::Horizon;
 use history::History;
 pub(super) use history::{Change, Draft};
-pub(super) use leases::Leases;
 pub use leases::{Lease, LeaseList};
+pub(super) use leases::{Leases, granter_id};
 pub(crate) use loading::Keep;
 pub(super) use loading::Loading;
 pub(crate) use relocation::Relocation;
@@ -65,11 +65,15 @@ pub(super) struct Keys {
     tombstones: Tree,
     changes: History,
     pub(super) horizon: Horizon,
+    /// The oldest revision of the snapshot that the keys were loaded from, or 0.
+    pub(super) oldest_when_loaded: u64,
     pub(super) leases: Leases,
     bytes: u64,
     key_bytes: u64,
     /// The total size of the versions larger than `LARGE_VERSION_BYTES`.
     pub(super) large_bytes: u64,
+    /// The quota that all puts have needed, ignoring what they have replaced. Not part of the replicated state.
+    put_bytes: u64,
     sum: HashSum,
 }
 
@@ -87,10 +91,12 @@ impl Keys {
             tombstones: Tree::default(),
             changes: History::new(revision),
             horizon: Horizon::for_version_1(revision),
+            oldest_when_loaded: 0,
             leases: Leases::default(),
             bytes: 0,
             key_bytes: 0,
             large_bytes: 0,
+            put_bytes: 0,
             sum: HashSum::default(),
         }
     }
@@ -136,7 +142,8 @@ impl Keys {
         let revision = if revision == 0 { u64::MAX } else { revision };
         // Reads of the newest revision do not need the deleted keys.
         let tombstones = (revision < self.revision()).then(|| self.tombstones.range(bounds));
-        let newest = merged(self.live.range(bounds), tombstones.into_iter().flatten(), Ordering::Less);
+        let live = self.live.leaves(bounds).inspect(|leaf| prefetch::metadata(leaf.iter())).flatten();
+        let newest = merged(live, tombstones.into_iter().flatten(), Ordering::Less);
         newest.map(move |newest| self.changes.version_at(newest, revision))
     }
 
@@ -204,6 +211,18 @@ impl Keys {
     pub(super) fn last_change(&self, range: KeyRange<'_>) -> u64 {
         let bounds = bounds(range, &[]);
         self.live.range(bounds).chain(self.tombstones.range(bounds)).map(Version::revision).max().unwrap_or(0)
+    }
+
+    /// Returns the first and the last revision that changed a key in `range`, among the readable revisions from `from` on.
+    /// Scans the whole range.
+    pub(super) fn changed_revisions(&self, range: KeyRange<'_>, from: u64) -> Option<RangeInclusive<u64>> {
+        let bounds = bounds(range, &[]);
+        let before = from.saturating_sub(1).max(self.history_start());
+        let newest = self.live.range(bounds).chain(self.tombstones.range(bounds));
+        let spans = newest.filter_map(|newest| {
+            Some(self.changes.first_change_after(newest, before)?.new.revision()..=newest.revision())
+        });
+        spans.reduce(|all, span| *all.start().min(span.start())..=*all.end().max(span.end()))
     }
 
     /// Starts the next revision. Reads see the changes of this revision immediately.
@@ -357,6 +376,17 @@ impl Keys {
         self.bytes
     }
 
+    /// The part of the quota that the keys in a range use, in O(log n).
+    pub(super) fn quota_used_in(&self, range: KeyRange<'_>) -> u64 {
+        let bounds = bounds(range, &[]);
+        self.live.bytes(bounds) + self.live.count(bounds) as u64 * KEY_OVERHEAD_BYTES
+    }
+
+    /// A counter that grows at least as fast as the quota used by any set of keys and leases.
+    pub(super) const fn added_bytes(&self) -> u64 {
+        self.put_bytes + self.leases.change_count() * KEY_OVERHEAD_BYTES
+    }
+
     pub(super) fn footprint(&self) -> Footprint {
         Footprint {
             live: self.bytes + (self.len() + self.leases.len()) * KEY_OVERHEAD_BYTES,
@@ -414,6 +444,7 @@ impl Keys {
         if let Some(new) = new {
             self.sum.add_hash(new.hash());
             self.bytes += new.bytes();
+            self.put_bytes += new.bytes() + KEY_OVERHEAD_BYTES;
             self.key_bytes += key.len() as u64;
             self.large_bytes += large_bytes(new);
         }

@@ -43,15 +43,16 @@
 
 mod access;
 mod activity;
+mod alarm_command;
 mod alarms;
 mod backlog;
 pub(crate) mod bcrypt;
 mod browsing;
 mod builder;
+mod content;
 mod cost;
 mod entry;
 pub(crate) mod export;
-mod extra;
 mod footprint;
 pub(crate) mod format_0;
 #[cfg(any(test, fuzzing))]
@@ -65,6 +66,8 @@ mod new_cluster;
 mod pinned_memory;
 mod query;
 mod record;
+pub(crate) mod revision_clock;
+mod role_gauges;
 mod sessions;
 mod snapshot;
 mod state;
@@ -81,8 +84,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use kv_client::command::{Command, CommandError, Envelope, KeyValue, Operation, Outcome, Transaction};
-use raft_core::block::{Block, EntryKind, EntryRef};
+use kv_client::command::{Command, CommandError, KeyValue, Outcome, Transaction};
+use raft_core::block::{Block, EntryRef};
 use raft_core::configuration::Configuration;
 use raft_core::snapshot::SnapshotView;
 use raft_core::state_machine::{ApplyError, StateMachine};
@@ -90,31 +93,33 @@ use raft_core::types::{EntryId, LogIndex};
 
 pub use access::{Access, Rights, SharedAccess};
 pub(crate) use activity::Activity;
+pub(crate) use alarm_command::AlarmCommand;
 pub(crate) use alarms::{Alarm, AlarmKind, SharedAlarms};
 pub(crate) use backlog::{Backlog, Removed};
 pub(crate) use browsing::View;
 pub(crate) use builder::Builder;
+use content::{Content, changes_to_release, compacts, key_of_put, parse};
 pub(crate) use entry::{
-    Entry, MAX_HEADER_BYTES, VERSION_2, VERSION_3, VERSION_5, VERSION_6, encode_header,
+    Entry, MAX_HEADER_BYTES, VERSION_2, VERSION_3, VERSION_5, VERSION_6, VERSION_7, encode_header,
     non_transaction_command, set_tag, tag_of, timestamps_of,
 };
-pub(crate) use extra::ExtraCommand;
 pub(crate) use footprint::{AwaitedResult, Footprint};
-pub(crate) use housekeeping::Preloaded;
+pub(crate) use housekeeping::{Claim, Offer, Preloaded};
+pub(crate) use keys::prefetch::prefetch_values;
 pub(crate) use keys::{
     ChangeFilter, Changes, KEY_OVERHEAD_BYTES, Keep, Level, LevelEntry, Relocation, Revision,
 };
 pub use keys::{Lease, LeaseList};
 use keys::{Version, prefetch};
 pub(crate) use loaded::{Loaded, Summary};
-pub(crate) use new_cluster::MIN_PLAUSIBLE_TIME_MS;
 pub(crate) use pinned_memory::{Copies, CopyGuard};
-pub(crate) use query::Sorted;
 pub use query::{Found, Page};
+pub(crate) use query::{QUICK_KEYS, Sorted};
 pub(crate) use record::SNAPSHOT_FORMAT;
+pub(crate) use role_gauges::RoleGauge;
 pub use sessions::MAX_SESSIONS;
 pub use snapshot::RestoreError;
-use state::{Parsed, State};
+use state::State;
 pub(crate) use transaction::MAX_UNPAGED_BYTES;
 use transaction::{LongResults, Rules};
 pub use watch::{Changed, Position};
@@ -426,6 +431,13 @@ impl Store {
             return Err(StoreError::OutOfOrder { applied, found: index });
         }
         let access_revision = self.state.access.revision();
+        // The name is looked up first, because the change may remove the user or replace its id.
+        let access_change = match content {
+            Content::Command(Ok(Entry {
+                envelope, command: Command::ChangeAccess { change, .. }, ..
+            })) => Some((self.state.access.describe(envelope.user), change)),
+            _ => None,
+        };
         let before = compacts(content).then(|| self.state.keys.clone());
         let reply = match content {
             Content::Command(parsed) => self
@@ -433,7 +445,7 @@ impl Store {
                 .apply_command(id, parsed)
                 .map_err(|source| StoreError::NewerCommand { index, source })?,
             Content::AlarmChange(envelope, command) => {
-                let reply = self.state.apply_extra(envelope, *command);
+                let reply = self.state.apply_alarm_command(envelope, *command);
                 self.alarms.set(&self.state.alarms);
                 reply
             }
@@ -448,6 +460,12 @@ impl Store {
             self.backlog.compacted(before, &self.state.keys);
         }
         self.state.applied = index;
+        if let Some((user, change)) = access_change
+            && reply.outcome == Outcome::Done
+            && self.shared_access.is_news(index)
+        {
+            tracing::info!(%user, entry = index.0, "access changed: {change}");
+        }
         if self.state.access.revision() != access_revision || self.shared_access.was_saved_at(index) {
             self.shared_access.set(index, &self.state.access);
         }
@@ -460,63 +478,6 @@ impl Store {
         }
         Ok(reply)
     }
-}
-
-/// The decoded payload of a log entry.
-enum Content<'a> {
-    Command(Parsed<'a>),
-    AlarmChange(Envelope, ExtraCommand),
-    Format0(Box<format_0::Entry<'a>>),
-    /// The cluster version from a configuration entry.
-    ClusterVersion(u32),
-    /// An entry internal to Raft.
-    None,
-}
-
-fn parse<'a>(entry: &EntryRef<'a>) -> Content<'a> {
-    match entry.kind {
-        EntryKind::Normal => match format_0::Entry::parse(entry.payload) {
-            None => match ExtraCommand::parse_entry(entry.payload) {
-                None => Content::Command(Entry::parse(entry.payload)),
-                Some((envelope, command)) => Content::AlarmChange(envelope, command),
-            },
-            Some(entry) => Content::Format0(Box::new(entry)),
-        },
-        EntryKind::Configuration => Configuration::decode(entry.payload)
-            .map_or(Content::None, |members| Content::ClusterVersion(members.cluster_version())),
-        EntryKind::NoOp | EntryKind::SnapshotRequest => Content::None,
-    }
-}
-
-/// Whether the entry can remove history.
-const fn compacts(content: &Content<'_>) -> bool {
-    matches!(
-        content,
-        Content::Command(Ok(Entry { command: Command::Compact { .. } | Command::SkipRevisions { .. }, .. }))
-    )
-}
-
-/// Returns how many compacted changes to free after an entry. `compacted` is the number of changes that were waiting to
-/// be freed before the batch. The entry's cost estimate used the same number, so the work matches the estimate.
-const fn changes_to_release(content: &Content<'_>, compacted: usize) -> usize {
-    match content {
-        Content::Command(Ok(Entry { command: Command::Compact { .. }, .. })) => match compacted {
-            cost::BACKGROUND_RELEASE_BATCH.. => cost::BACKGROUND_RELEASE_BATCH,
-            _ => cost::INLINE_RELEASE_BATCH,
-        },
-        Content::Command(_) | Content::AlarmChange(..) => 1,
-        // An entry in the legacy format 0 compacts its own changes.
-        Content::Format0(_) => 4,
-        Content::ClusterVersion(_) | Content::None => cost::INLINE_RELEASE_BATCH,
-    }
-}
-
-/// If the transaction starts with a put, returns that put's key.
-fn key_of_put<'a>(content: &Content<'a>) -> Option<&'a [u8]> {
-    let Content::Command(Ok(Entry { command: Command::Transaction(transaction), .. })) = content else {
-        return None;
-    };
-    if let Operation::Put(put) = transaction.then.first()? { Some(put.key) } else { None }
 }
 
 impl StateMachine for Store {
@@ -543,6 +504,7 @@ impl StateMachine for Store {
         // deletion. A large deletion frees only a limited number, so compacted changes would otherwise pile up.
         let added = self.state.keys.count_changes_after(before).min(cost::BACKGROUND_RELEASE_BATCH);
         self.release(to_release + 2 * added);
+        self.state.activity.roles.update(&self.state);
         if let Some(journal) = &self.journal {
             journal.record(batch, &self.state);
         }
@@ -585,6 +547,10 @@ impl StateMachine for Store {
             .with_journal(self.journal.clone())
             .with_activity(Arc::clone(&activity));
         self.backlog.notify_replaced();
+        let claim = activity.early_load.lock().take();
+        let preloaded = preloaded.or_else(|| {
+            claim?.take().inspect(|_| tracing::info!("the snapshot was loaded while it arrived"))
+        });
         let restored =
             preloaded.map_or_else(|| housekeeping::read_state(reader, &activity), |state| Ok(*state.0));
         if let Ok(state) = &restored {
@@ -592,6 +558,7 @@ impl StateMachine for Store {
         }
         activity.is_restoring.store(false, Ordering::Relaxed);
         self.state = State { activity, ..restored? };
+        self.state.activity.roles.update(&self.state);
         self.alarms.set(&self.state.alarms);
         self.shared_access.set(self.state.applied, &self.state.access);
         Ok(())

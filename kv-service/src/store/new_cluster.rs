@@ -1,31 +1,15 @@
 //! Prepares a copy of the store for a new cluster, after a restore or a recovery.
 
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use kv_client::command::{Command, MAX_RESULT_BYTES, Outcome, UserId};
 use raft_core::types::{EntryId, LogIndex, Term};
 
 use super::alarms::Alarms;
 use super::transaction::{LongResults, MAX_UNPAGED_BYTES, Rules};
-use super::{Access, Lease, MIN_BUMP, Store};
-
-/// The start of 2026. This code was written later, so a clock that shows an earlier time is wrong.
-pub(crate) const MIN_PLAUSIBLE_TIME_MS: u64 = 1_767_225_600_000;
-
-fn unix_time_us() -> u64 {
-    UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64)
-}
-
-/// Returns the amount to add to `revision` to reach the Unix time in microseconds. With a fixed bump, two clusters
-/// restored from the same data would reuse revisions. A cluster creates less than one revision per microsecond, so its
-/// revision stays behind the clock, and a cluster that is restored later starts above it. If the clock is evidently
-/// wrong, the bump is at least `MIN_BUMP`.
-fn clock_based_bump(revision: u64, now_us: u64) -> u64 {
-    let distance = now_us.saturating_sub(revision);
-    let is_clock_wrong = distance == 0 || now_us < MIN_PLAUSIBLE_TIME_MS * 1000;
-    if is_clock_wrong { distance.max(MIN_BUMP) } else { distance }
-}
+use super::wall_clock::system_ms;
+use super::{Access, Lease, MIN_BUMP, Store, revision_clock};
 
 impl Store {
     /// Replaces the token signing key in a copy of a store, so that the copy and the original reject each other's tokens.
@@ -38,7 +22,9 @@ impl Store {
     }
 
     /// Replaces the users and roles with a newer copy, for when the log entries that changed them have been lost.
-    pub(crate) fn replace_access(&mut self, access: Access) {
+    /// Such a copy has no limits, so the roles keep theirs.
+    pub(crate) fn replace_access(&mut self, mut access: Access) {
+        access.set_limits(self.state.access.limits().clone());
         self.state.set_access(access);
     }
 
@@ -48,7 +34,8 @@ impl Store {
     /// log in again. `bump` is the operator's override for the revision increase.
     pub(crate) fn start_new_cluster(&mut self, cluster_version: u32, bump: Option<u64>) {
         let revision = self.state.keys.revision();
-        let revision_bump = bump.unwrap_or_else(|| clock_based_bump(revision, unix_time_us()));
+        let revision_bump =
+            bump.unwrap_or_else(|| revision_clock::first_revision(revision, system_ms()) - revision);
         let skipped_indexes =
             if bump.is_some() { revision_bump.max(MIN_BUMP) } else { revision_bump + MIN_BUMP };
         self.replace_secret();
@@ -70,7 +57,7 @@ impl Store {
         self.state.alarms = Alarms::default();
         self.state.cluster_version = cluster_version;
         // Lease and session ids are log indexes, so skip ahead to avoid reusing them.
-        self.state.applied.0 += MIN_BUMP;
+        self.state.applied.0 += skipped.clamp(MIN_BUMP, revision_clock::FIXED_BUMP);
         if skipped > 0 {
             self.state.skip_to(self.state.keys.revision() + skipped);
         }
@@ -95,25 +82,12 @@ impl Store {
     pub(crate) fn extend_leases(&mut self, time: Duration) {
         let micros = time.as_micros().min(1 << 62) as u64;
         let new_deadline = self.state.cluster_time + micros;
-        for Lease { id, ttl_ms, granted, deadline } in self.state.keys.leases.clone().iter() {
+        for Lease { id, ttl_ms, granted, deadline, .. } in self.state.keys.leases.clone().iter() {
             let remaining =
                 if deadline == 0 { ttl_ms * 1000 } else { deadline.saturating_sub(self.state.cluster_time) };
             if remaining < micros {
                 self.state.keys.leases.set_deadline(id, granted, new_deadline);
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_bump_follows_the_clock_unless_the_clock_is_wrong() {
-        let restored = MIN_PLAUSIBLE_TIME_MS * 1000;
-        assert_eq!([5, 6].map(|later| clock_based_bump(restored, restored + later)), [5, 6]);
-        assert_eq!(clock_based_bump(restored + 1, restored), MIN_BUMP);
-        assert_eq!(clock_based_bump(7, 8), MIN_BUMP);
     }
 }

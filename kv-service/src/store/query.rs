@@ -1,8 +1,8 @@
 //! Point and range reads of the store, with paging and sorting. The `quick_` and `tiny_` variants give up on expensive
 //! queries, so that the caller can move them to another thread.
 
-use std::cell::Cell;
 use std::cmp::Ordering;
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use kv_client::command::{
@@ -13,7 +13,7 @@ use super::Store;
 use super::keys::{Keys, Version};
 
 /// The number of visited keys at which [`Store::quick_range`] stops and returns `None`.
-const QUICK_KEYS: usize = 1000;
+pub(crate) const QUICK_KEYS: usize = 1000;
 
 /// Key and byte limits for a *tiny* read, which is cheaper to run inline than to hand off to another thread.
 pub(super) const TINY_KEYS: usize = 64;
@@ -113,6 +113,15 @@ impl Sorted {
     pub(crate) fn get(&self, at: usize) -> Option<KeyValue<'_>> {
         self.versions.get(at).map(Version::pair)
     }
+
+    /// The records from position `first` on, as `query` selects them.
+    pub(crate) fn records<'a>(
+        &'a self,
+        query: &'a RangeQuery,
+        first: usize,
+    ) -> impl Iterator<Item = KeyValue<'a>> {
+        self.versions[first..].iter().map(|version| record(version, query))
+    }
 }
 
 impl Store {
@@ -146,16 +155,17 @@ impl Store {
         self.state.keys.count_visited(range_of(query), 0).0
     }
 
-    /// Like [`range`](Self::range), but limits the page to `bytes`. If `is_quick` is set, gives up after visiting as many
-    /// keys as [`quick_range`](Self::quick_range) allows.
-    pub(crate) fn range_with_byte_limit(
-        &self,
-        query: &RangeQuery,
-        bytes: usize,
-        is_quick: bool,
-    ) -> Option<Page> {
-        let max = if is_quick { QUICK_KEYS } else { usize::MAX };
-        self.state.keys.page_within(query, max, PageSize { bytes, capacity: bytes, ..DEFAULT_PAGE_SIZE })
+    /// Passes the records of a query in key order to `visit`, until it breaks. Ignores `query.limit`. Returns `None` if the
+    /// query must visit `max` keys or more.
+    pub(crate) fn visit_range<'a>(
+        &'a self,
+        query: &'a RangeQuery,
+        max: usize,
+        visit: impl FnMut(KeyValue<'a>) -> ControlFlow<()>,
+    ) -> Option<ControlFlow<()>> {
+        self.state.keys.scan_within(query, max, |versions| {
+            versions.map(|version| record(version, query)).try_for_each(visit)
+        })
     }
 
     /// Returns the keys of a query in the requested order. Ignores `query.limit` and the size
@@ -207,9 +217,9 @@ impl Keys {
     }
 
     /// Like [`page`](Self::page), but with no cap on the key count. The page ends with the first record that takes its
-    /// size above `bytes`.
-    pub(super) fn unpaged_range(&self, query: &RangeQuery, bytes: usize) -> Page {
-        let size = PageSize { keys: u32::MAX, bytes, overshoots: true, ..DEFAULT_PAGE_SIZE };
+    /// size above `bytes`. `capacity` is the page's size, or 0 if that is unknown.
+    pub(super) fn unpaged_range(&self, query: &RangeQuery, bytes: usize, capacity: usize) -> Page {
+        let size = PageSize { keys: u32::MAX, bytes, overshoots: true, capacity, ..DEFAULT_PAGE_SIZE };
         self.page_within(query, usize::MAX, size).expect("the number of keys is less than the limit")
     }
 
@@ -233,14 +243,7 @@ impl Keys {
         let after = if query.order == Order::default() { &query.after[..] } else { &[] };
         let total = if query.total { self.count(range, after, query.revision, max)? } else { 0 };
         let page = if query.order.by == SortBy::Key {
-            let visits_left = Cell::new(max);
-            let may_visit = |_: &Option<&Version>| {
-                visits_left.set(visits_left.get().saturating_sub(1));
-                visits_left.get() > 0
-            };
-            let existing = self.scan_by_key(query).take_while(may_visit).flatten();
-            let matching = existing.filter(|version| query.bounds.admit(&version.meta()));
-            fill_page(matching, query, size).filter(|_| visits_left.get() > 0)
+            self.scan_within(query, max, |matching| fill_page(matching, query, size))?
         } else {
             let (live, deleted) = self.count_visited(range, query.revision);
             if live + deleted >= max as u64 {
@@ -250,6 +253,23 @@ impl Keys {
             fill_page(self.first_in_order(query, count).into_iter(), query, size)
         };
         Some(Page { total, ..page? })
+    }
+
+    /// Passes the matching keys in key order to `read`. Returns `None` if that visits `max` keys or more.
+    fn scan_within<'a, T>(
+        &'a self,
+        query: &'a RangeQuery,
+        max: usize,
+        read: impl FnOnce(&mut dyn Iterator<Item = &'a Version>) -> T,
+    ) -> Option<T> {
+        let mut visits_left = max;
+        let may_visit = |_: &Option<&Version>| {
+            visits_left = visits_left.saturating_sub(1);
+            visits_left > 0
+        };
+        let existing = self.scan_by_key(query).take_while(may_visit).flatten();
+        let result = read(&mut existing.filter(|version| query.bounds.admit(&version.meta())));
+        (visits_left > 0).then_some(result)
     }
 
     /// Scans the query's range in ascending or descending key order. Yields `None` for each visited key that did not
@@ -356,6 +376,8 @@ fn k_smallest<T: Copy>(
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use super::*;
 
     #[test]

@@ -5,7 +5,7 @@
 //! record       kind u8 | version u8 = 1 | body length u32 | body
 //!   1 header   applied index u64 | revision u64 | oldest revision u64 | cluster time u64 (µs)
 //!              version 2 continues: start of the history u64 | unwatchable through u64 | cluster version u64
-//!              version 3 continues: alarms, to the end (see `extra`)
+//!              version 3 continues: alarms, to the end (see `alarm_command`)
 //!   2 key      a key with its value (kv_client::command::KeyValue)
 //!   3 session  id u64 | user u64 | lowest unacknowledged u64 | last active u64 (cluster time, µs)
 //!   4 reply    session u64 | sequence u64 | revision u64
@@ -16,18 +16,21 @@
 //!            | deadline u64 (cluster time, µs, or 0)
 //!   8 access   the users and roles, encoded by postcard
 //!   9 replaced a key with its value, as it was before its first change in the history
+//!  10 limits   the limits of each role that has any, encoded by postcard (format 5)
+//!  11 granted  like a lease, followed by: XXH3-64 of the granter's name u64 (format 5)
 //! 255 end      keys u64 | changes u64 | leases u64 | sessions u64 | replies u64 | state hash u128
 //! ```
 //! The alarms fill the rest of the header's body. All numbers are little-endian. The meaning of a kind or version never
 //! changes. Newer releases can only add kinds and versions. The header's version identifies the format of the whole
-//! snapshot or backup, so it increases whenever a record kind or version is added.
+//! snapshot or backup, so it increases whenever a record kind or version is added. Version 5 has the body of version 3, and
+//! is written only for a state that needs its records. The number 4 belongs to compressed backups.
 
 use std::io::{self, Write};
 
 use kv_client::command::{KeyValue, UserId};
 use smallvec::SmallVec;
 
-use super::{Applied, Lease};
+use super::{Access, Applied, Lease};
 
 pub(super) const HEADER: u8 = 1;
 pub(super) const KEY: u8 = 2;
@@ -38,6 +41,8 @@ pub(super) const DELETE: u8 = 6;
 pub(super) const LEASE: u8 = 7;
 pub(super) const ACCESS: u8 = 8;
 pub(super) const REPLACED: u8 = 9;
+pub(super) const LIMITS: u8 = 10;
+pub(super) const GRANTED_LEASE: u8 = 11;
 pub(super) const END: u8 = 255;
 
 /// The format version of a record. Only the header record has higher versions, which are used from cluster version 2
@@ -45,13 +50,13 @@ pub(super) const END: u8 = 255;
 pub(super) const VERSION: u8 = 1;
 
 /// The newest header version, which identifies the snapshot format.
-pub(crate) const SNAPSHOT_FORMAT: u8 = 3;
+pub(crate) const SNAPSHOT_FORMAT: u8 = 5;
 
 /// Size of the prefix of each record: kind, version and body length.
 pub(super) const HEAD_BYTES: usize = 6;
 
 /// A short record, which contains only numbers or a key.
-pub(super) type SmallRecord = SmallVec<[u8; 64]>;
+pub(super) type SmallRecord = SmallVec<u8, 64>;
 
 pub(super) fn head(kind: u8, body_bytes: usize) -> [u8; HEAD_BYTES] {
     let [a, b, c, d] = u32::try_from(body_bytes).expect("a record is far below 4 GiB").to_le_bytes();
@@ -63,7 +68,7 @@ pub(super) fn head(kind: u8, body_bytes: usize) -> [u8; HEAD_BYTES] {
 #[inline(always)]
 fn small_record<const N: usize>(kind: u8, body: [&[u8]; N]) -> SmallRecord {
     let length = HEAD_BYTES + body.iter().map(|part| part.len()).sum::<usize>();
-    let mut record = SmallRecord::from_elem(0, length);
+    let mut record: SmallRecord = smallvec::from_elem(0, length);
     let bytes = &mut record[..];
     bytes[..HEAD_BYTES].copy_from_slice(&head(kind, length - HEAD_BYTES));
     let mut at = HEAD_BYTES;
@@ -79,8 +84,8 @@ pub(super) fn header(numbers: [u64; 4]) -> SmallRecord {
     small_record(HEADER, [&applied, &revision, &oldest, &cluster_time])
 }
 
-/// Creates a header of version 2 or 3. Version 2 has no alarms.
-pub(super) fn header_v2_or_v3(version: u8, numbers: [u64; 7], alarms: &[u8]) -> SmallRecord {
+/// Creates a header of version 2 or later. Version 2 has no alarms.
+pub(super) fn long_header(version: u8, numbers: [u64; 7], alarms: &[u8]) -> SmallRecord {
     let mut record = small_record(HEADER, [numbers.map(u64::to_le_bytes).as_flattened(), alarms]);
     record[1] = version;
     record
@@ -101,13 +106,22 @@ pub(super) fn delete(revision: u64, key: &[u8]) -> SmallRecord {
     small_record(DELETE, [&revision.to_le_bytes(), key])
 }
 
-pub(super) fn lease(Lease { id, ttl_ms, granted, deadline }: Lease) -> SmallRecord {
+pub(super) fn lease(Lease { id, ttl_ms, granted, deadline, granter }: Lease) -> SmallRecord {
     let [id, ttl_ms, granted, deadline] = [id, ttl_ms, granted, deadline].map(u64::to_le_bytes);
-    small_record(LEASE, [&id, &ttl_ms, &granted, &deadline])
+    match granter {
+        0 => small_record(LEASE, [&id, &ttl_ms, &granted, &deadline]),
+        _ => small_record(GRANTED_LEASE, [&id, &ttl_ms, &granted, &deadline, &granter.to_le_bytes()]),
+    }
 }
 
-pub(super) fn access(access: &impl serde::Serialize) -> SmallRecord {
-    small_record(ACCESS, [&postcard::to_stdvec(access).expect("plain data written to memory cannot fail")])
+/// Creates the record of the users and roles, followed by that of the limits if there are any.
+pub(super) fn access(access: &Access) -> SmallRecord {
+    let cannot_fail = "plain data written to memory cannot fail";
+    let mut records = small_record(ACCESS, [&postcard::to_stdvec(access).expect(cannot_fail)]);
+    if !access.limits().is_empty() {
+        records.extend(small_record(LIMITS, [&postcard::to_stdvec(access.limits()).expect(cannot_fail)]));
+    }
+    records
 }
 
 pub(super) fn end(counts: [u64; 5], hash: u128) -> SmallRecord {

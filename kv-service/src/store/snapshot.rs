@@ -1,7 +1,7 @@
 //! The format of snapshots: a stream of versioned records, in the same order on every node.
 //!
 //! ```text
-//! header | users and roles, if there are any | keys without a change in the history, ascending
+//! header | users, roles and limits, if any | keys without a change in the history, ascending
 //!        | the changes of the history, ascending by revision and key | leases, ascending
 //!        | sessions, ascending, each followed by its replies, ascending | end
 //! ```
@@ -32,7 +32,7 @@ use super::alarms::Alarms;
 use super::keys::prefetch::{self, PREFETCH_BATCH};
 use super::keys::{Draft, Horizon, Keep, Keys, Loading, Version};
 use super::state::State;
-use super::{Applied, CopyGuard, Lease, Loaded, VERSION_3, record};
+use super::{Access, Applied, CopyGuard, Lease, Loaded, VERSION_3, record};
 
 /// The size of the buffers for reading and writing, in bytes. The buffers reduce the number of
 /// system calls for small records.
@@ -63,7 +63,7 @@ pub(super) fn write<W: Write>(
 ) -> io::Result<()> {
     out.write_all(&state.header())?;
     if state.access.revision() > 0 {
-        out.write_all(&record::access(&*state.access))?;
+        out.write_all(&record::access(&state.access))?;
     }
     let (base, changes) = write_keys(out)?;
     for lease in state.keys.leases.iter() {
@@ -96,11 +96,9 @@ fn write_keys(keys: &Keys, out: &mut impl Write) -> io::Result<(u64, u64)> {
         }
         Ok(())
     })?;
-    let history = keys
-        .history()
-        .map(|change| (change.old_since(keys.history_start()).filter(|_| !change.is_repeated), &change.new));
+    let history = keys.history().map(|change| (keys.saved_base(change), &change.new));
     prefetch::in_groups(history, |group| -> io::Result<()> {
-        let versions = group.iter().flat_map(|&(old, new)| old.into_iter().chain([new]));
+        let versions = group.iter().flat_map(|(old, new)| old.as_deref().into_iter().chain([*new]));
         prefetch::metadata(versions.clone());
         prefetch::values(versions);
         for (old, new) in group {
@@ -212,8 +210,12 @@ fn decode_header(record: &Record<'_>) -> Option<(State, u64)> {
         decode_numbers(rest).filter(|all: &[u64; 3]| are_plausible(all))?;
     state.keys = Keys::starting_at(start);
     state.keys.horizon = Horizon { oldest, unwatchable_through };
+    state.keys.oldest_when_loaded = oldest;
     state.cluster_version = cluster_version.try_into().ok()?;
-    let version_matches = u32::from(record.version) == state.cluster_version.min(VERSION_3);
+    let version_matches = match record.version {
+        record::SNAPSHOT_FORMAT => state.cluster_version >= VERSION_3,
+        version => u32::from(version) == state.cluster_version.min(VERSION_3),
+    };
     (version_matches && start <= oldest && oldest <= revision).then_some((state, revision))
 }
 
@@ -303,9 +305,15 @@ impl Restorer {
                 self.state.set_access(postcard::from_bytes(&record.body).ok()?);
                 return (is_second && are_plausible(&[self.state.access.revision()])).then_some(());
             }
+            record::LIMITS => {
+                let mut access = Access::clone(&self.state.access);
+                access.set_limits(postcard::from_bytes(&record.body).ok()?);
+                self.state.set_access(access);
+                return (record.number == 2).then_some(());
+            }
             record::KEY => 0,
             record::REPLACED | record::PUT | record::DELETE => 1,
-            record::LEASE => 2,
+            record::LEASE | record::GRANTED_LEASE => 2,
             record::SESSION => 3,
             record::REPLY => 4,
             _ => return None,
@@ -329,8 +337,11 @@ impl Restorer {
             record::DELETE => self.delete(reader.u64()?, reader.rest()),
             record::LEASE => {
                 let [id, ttl_ms, granted, deadline] = decode_numbers(&record.body)?;
-                let is_in_order = self.state.keys.leases.max_id().is_none_or(|last| last < id);
-                self.state.keys.leases.add(Lease { id, ttl_ms, granted, deadline }).filter(|()| is_in_order)
+                self.add_lease(Lease { id, ttl_ms, granted, deadline, granter: 0 })
+            }
+            record::GRANTED_LEASE => {
+                let [id, ttl_ms, granted, deadline, granter] = decode_numbers(&record.body)?;
+                self.add_lease(Lease { id, ttl_ms, granted, deadline, granter })
             }
             record::SESSION => {
                 let [id, user, lowest, last_active] = decode_numbers(&record.body)?;
@@ -343,6 +354,11 @@ impl Restorer {
                 self.state.sessions.push_reply(session, sequence, Applied { outcome, results, revision })
             }
         }
+    }
+
+    fn add_lease(&mut self, lease: Lease) -> Option<()> {
+        let is_in_order = self.state.keys.leases.max_id().is_none_or(|last| last < lease.id);
+        self.state.keys.leases.add(lease).filter(|()| is_in_order)
     }
 
     /// Adds a version that predates the history.
@@ -445,7 +461,7 @@ impl<'a> Records<'a> {
         let mut head = [0; record::HEAD_BYTES];
         self.reader.read_exact(&mut head).map_err(read_error)?;
         let [kind, version, length @ ..] = head;
-        let known = matches!(kind, record::HEADER..=record::REPLACED | record::END);
+        let known = matches!(kind, record::HEADER..=record::GRANTED_LEASE | record::END);
         let newest = if kind == record::HEADER { record::SNAPSHOT_FORMAT } else { record::VERSION };
         if !known || !(record::VERSION..=newest).contains(&version) {
             return Err(RestoreError::Newer { number, kind, version });

@@ -5,19 +5,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kv_client::command::{
-    AccessError, Command, CommandError, Deadline, Envelope, KEPT_RESULT_BYTES, MAX_RESULT_BYTES, Outcome,
-    UserId,
+    AccessChange, AccessError, Command, CommandError, Deadline, Envelope, KEPT_RESULT_BYTES,
+    MAX_RESULT_BYTES, Outcome, UserId,
 };
 use raft_core::types::{EntryId, LogIndex};
 
 use super::access::{Access, Rights};
 use super::alarms::Alarms;
-use super::entry::{Entry, VERSION_2, VERSION_3, VERSION_5};
+use super::entry::{Entry, VERSION_2, VERSION_3, VERSION_5, VERSION_7};
 use super::hash::HashSum;
-use super::keys::{Draft, Horizon, Keys};
+use super::keys::{Draft, Horizon, Keys, granter_id};
 use super::sessions::{Admission, Sessions};
 use super::transaction::{LongResults, MAX_UNPAGED_BYTES, Rules};
-use super::{Activity, Applied, ExtraCommand, Lease, Stats, record, transaction};
+use super::{Activity, AlarmCommand, Applied, Lease, Stats, record, transaction};
 
 // A node may skip building results larger than `MAX_RESULT_BYTES`. Sessions must never store results that large, or the
 // stored replies would differ between nodes.
@@ -68,8 +68,7 @@ impl State {
         };
         self.cluster_time = self.cluster_time.max(envelope.cluster_time_micros);
         let user = envelope.user;
-        let leases = &self.keys.leases;
-        if let Err(error) = self.access.rights(user).and_then(|rights| rights.command(command, leases)) {
+        if let Err(error) = self.check_rights(user, command) {
             return Ok(self.reply(Outcome::Access(error)));
         }
         let long_results = match wants_whole_results {
@@ -97,16 +96,28 @@ impl State {
         })
     }
 
+    fn check_rights(&self, user: UserId, command: &Command<'_>) -> Result<(), AccessError> {
+        // The leader has verified the current password. If that has changed since, so has the user's id.
+        if let Command::ChangeAccess { change, .. } = command
+            && let AccessChange::SetPassword { name, .. } = &**change
+            && self.cluster_version >= VERSION_7
+            && self.access.name(user) == Some(name)
+        {
+            return Ok(());
+        }
+        self.access.rights(user)?.command(command, &self.keys.leases)
+    }
+
     /// Applies a command that raises or clears an alarm.
-    pub(super) fn apply_extra(&mut self, envelope: &Envelope, command: ExtraCommand) -> Applied {
+    pub(super) fn apply_alarm_command(&mut self, envelope: &Envelope, command: AlarmCommand) -> Applied {
         self.cluster_time = self.cluster_time.max(envelope.cluster_time_micros);
         if let Err(error) = self.access.rights(envelope.user).and_then(Rights::everything) {
             return self.reply(Outcome::Access(error));
         }
         match command {
             _ if self.cluster_version < VERSION_3 => return self.reply(Outcome::Malformed),
-            ExtraCommand::RaiseAlarm(alarm) => self.alarms.raise(alarm),
-            ExtraCommand::ClearAlarm(alarm) => self.alarms.clear(alarm),
+            AlarmCommand::RaiseAlarm(alarm) => self.alarms.raise(alarm),
+            AlarmCommand::ClearAlarm(alarm) => self.alarms.clear(alarm),
         }
         self.reply(Outcome::Done)
     }
@@ -135,7 +146,7 @@ impl State {
             Command::CloseSession { session } => {
                 self.sessions.close(*session, self.required_session_owner(user))
             }
-            Command::GrantLease { lease, ttl_ms } => self.grant_lease(index, *lease, *ttl_ms),
+            Command::GrantLease { lease, ttl_ms } => self.grant_lease(index, user, *lease, *ttl_ms),
             Command::RevokeLease { lease } if !self.keys.leases.contains(*lease) => {
                 Outcome::LeaseUnknown { lease: *lease }
             }
@@ -219,9 +230,16 @@ impl State {
 
     /// Creates a lease. If the client chooses no id, the id is the index of the entry, or the next
     /// free number after it.
-    fn grant_lease(&mut self, index: LogIndex, requested_id: u64, ttl_ms: u64) -> Outcome {
+    fn grant_lease(&mut self, index: LogIndex, user: UserId, requested_id: u64, ttl_ms: u64) -> Outcome {
+        let granter =
+            self.access.name(user).filter(|_| self.cluster_version >= VERSION_7).map_or(0, granter_id);
         let mut lease = if requested_id == 0 { index.0 } else { requested_id };
-        while self.keys.leases.add(Lease { id: lease, ttl_ms, granted: index.0, deadline: 0 }).is_none() {
+        while self
+            .keys
+            .leases
+            .add(Lease { id: lease, ttl_ms, granted: index.0, deadline: 0, granter })
+            .is_none()
+        {
             if requested_id != 0 {
                 return Outcome::LeaseExists { lease };
             }
@@ -297,7 +315,10 @@ impl State {
             return record::header([applied, revision, oldest, time]);
         }
         let numbers = [applied, revision, oldest, time, start, watch_horizon, version.into()];
-        record::header_v2_or_v3(version.min(VERSION_3) as u8, numbers, &self.alarms.encode())
+        // A restored cluster starts at a lower version, but keeps its limits and granters.
+        let needs_newest = !self.access.limits().is_empty() || self.keys.leases.has_granters();
+        let format = if needs_newest { record::SNAPSHOT_FORMAT } else { version.min(VERSION_3) as u8 };
+        record::long_header(format, numbers, &self.alarms.encode())
     }
 
     pub(super) fn stats(&self) -> Stats {

@@ -9,6 +9,9 @@ mod sessions;
 mod snapshots;
 mod version_2;
 mod version_3;
+mod watching;
+
+use std::assert_matches;
 
 use bytes::Bytes;
 use kv_client::command::{
@@ -153,7 +156,7 @@ fn an_unknown_command_stops_the_node_and_changes_nothing() {
         let mut store = Store::new();
         let before = snapshot(&store);
         let error = store.apply(&[block(1, &[entry])], &mut Vec::new()).unwrap_err();
-        assert!(matches!(error.downcast_ref(), Some(StoreError::NewerCommand { index: LogIndex(1), .. })));
+        assert_matches!(error.downcast_ref(), Some(StoreError::NewerCommand { index: LogIndex(1), .. }));
         assert_eq!(snapshot(&store), before);
     }
 }

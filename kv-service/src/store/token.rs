@@ -7,11 +7,7 @@ use ring::hmac;
 use super::Access;
 
 /// Creates a token for a user. The token is valid on all nodes until the user's password changes.
-pub(crate) fn token(access: &Access, user: UserId) -> Option<Secret> {
-    timestamped_token(access, user, None)
-}
-
-/// Like [`token`], but embeds the login time `issued` (Unix seconds), if given, so that the token can expire.
+/// The login time `issued` (Unix seconds), if given, lets the token expire.
 pub(crate) fn timestamped_token(access: &Access, user: UserId, issued: Option<u64>) -> Option<Secret> {
     let key = hmac::Key::new(hmac::HMAC_SHA256, access.secret()?);
     let signature = hmac::sign(&key, &signing_input(access, user, issued)?);
@@ -47,7 +43,7 @@ pub(crate) fn verify(access: &Access, text: &str) -> Option<(UserId, Option<u64>
 /// Returns the bytes to sign: user id, user name and login time. The name is included because the id may be reassigned to
 /// another user after `kvd recover`.
 fn signing_input(access: &Access, user: UserId, issued: Option<u64>) -> Option<Vec<u8>> {
-    let name = if user == UserId::CLUSTER { "" } else { access.name(user)? };
+    let name = access.name(user)?;
     Some(issued.map_or_else(|| encode_head(&(user, name)), |issued| encode_head(&(user, name, issued))))
 }
 
@@ -69,7 +65,7 @@ mod tests {
     #[test]
     fn foreign_forged_and_malformed_tokens_are_rejected() {
         let (access, ann) = access_with_user("ann");
-        let Secret(token) = token(&access, ann).unwrap();
+        let Secret(token) = timestamped_token(&access, ann, None).unwrap();
         assert_eq!(user_of(&access, &token), Some(ann));
         assert_eq!(user_of(&access_with_user("bob").0, &token), None, "the token of another cluster");
         assert_eq!(user_of(&access, &token.replacen(&format!("{:x}", ann.0), "ffffffffffffffff", 1)), None);

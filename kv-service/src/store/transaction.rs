@@ -81,7 +81,7 @@ enum Step<'t> {
     EnterNested(bool),
 }
 
-type Plan<'t> = SmallVec<[Step<'t>; 2]>;
+type Plan<'t> = SmallVec<Step<'t>, 2>;
 
 /// Runs a transaction. Returns its outcome and the encoded results.
 pub(super) fn run(
@@ -317,18 +317,20 @@ fn read(keys: &Keys, query: &Query, long_results: LongResults, results: &mut Res
             results.one(keys.get_at(key, *revision).map(Version::pair));
         }
         Query::Range(query) => {
-            if let LongResults::Unpaged(max) = long_results
-                && !results.keeps(usize::MAX)
-                && let Length { bytes, .. } = keys.unpaged_length(query, max)
-                && !results.keeps(bytes)
-            {
+            let measured = match long_results {
+                LongResults::Unpaged(max) if !results.keeps(usize::MAX) => {
+                    Some(keys.unpaged_length(query, max).bytes)
+                }
+                _ => None,
+            };
+            if let Some(bytes) = measured.filter(|bytes| !results.keeps(*bytes)) {
                 results.page(0, false);
                 return results.skip_many(bytes);
             }
             let page = match long_results {
                 // Truncation is harmless here: a truncated page already exceeds the result limit, so it is never
                 // returned.
-                LongResults::Unpaged(bytes) => keys.unpaged_range(query, bytes),
+                LongResults::Unpaged(bytes) => keys.unpaged_range(query, bytes, measured.unwrap_or(0)),
                 LongResults::Dropped | LongResults::Refused => keys.page(query),
             };
             results.page(page.total, page.more);

@@ -5,9 +5,10 @@
 //! wrong state. A difference that persists for [`ACCEPT_AFTER`] is accepted.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use parking_lot::{Mutex, MutexGuard};
 use raft_core::node::Clock;
 use raft_core::time::Time;
 
@@ -129,8 +130,7 @@ impl WallClock {
 
     /// Reads the system and monotonic clocks and updates the state.
     fn read(&self) -> (MutexGuard<'_, State>, Time) {
-        // A panic leaves no incomplete state, so a poisoned lock is safe to use.
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         loop {
             let before = self.monotonic.now();
             let system = (self.system)().cast_signed();

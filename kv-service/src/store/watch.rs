@@ -1,11 +1,12 @@
-//! Reads watch events from the history. Watches run on worker threads, so they read a [`Feed`], a cheap copy of the store.
+//! Reads watch events from the history. Watches run outside the node's task, so they read a [`Feed`], a cheap copy of the store.
 
-use std::ops::ControlFlow;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::ops::{ControlFlow, RangeInclusive};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kv_client::command::{AccessError, ChangeRecord, KeyRange, Keys as Selection, UserId};
 use kv_client::protocol::WatchQuery;
+use parking_lot::Mutex;
 
 use super::keys::{Change, Keys, Version};
 use super::{Access, Copies, CopyGuard, Store};
@@ -13,8 +14,8 @@ use super::{Access, Copies, CopyGuard, Store};
 /// Bounds the time that one read takes.
 const MAX_CHANGES_PER_READ: usize = 1000;
 
-/// If the watched range has at most this many keys, a read first checks the last revision of each key.
-/// If none has changed since the watch's position, the read does not search the history.
+/// If the watched range has at most this many keys, a read first looks up when they have changed, and searches only that
+/// part of the history.
 const MAX_PRECHECK_KEYS: usize = 100;
 
 /// Size limit for the records in a response, in bytes. Kept small because a stalled client can leave responses for many
@@ -160,7 +161,7 @@ impl Feed {
     /// Caches a query's events, unless they are too large.
     pub(crate) fn cache_events(&self, query: &WatchQuery, events: &Encoded) {
         if events.bytes.len() <= 2 * MAX_RECORD_BYTES {
-            let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut cache = self.cache.lock();
             if cache.len() == CACHE_CAPACITY {
                 cache.remove(0);
             }
@@ -169,7 +170,7 @@ impl Feed {
     }
 
     pub(crate) fn cached_events(&self, query: &WatchQuery) -> Option<Encoded> {
-        let cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let cache = self.cache.lock();
         cache.iter().rev().find(|(known, _)| known == query).map(|(_, events)| events.clone())
     }
 
@@ -183,27 +184,31 @@ impl Feed {
     pub(crate) fn changes(&self, query: &WatchQuery) -> Option<Changed> {
         match self.has_keys {
             true => self.keys.changes(query),
-            false => (query.revision >= self.oldest_watchable()).then(|| self.keys.search_history(query)),
+            false => (query.revision >= self.oldest_watchable())
+                .then(|| self.keys.search_history(query, query.revision..=u64::MAX)),
         }
     }
 
     /// Like [`changes`](Self::changes), but resumes by offset instead of by key, skipping `visited` changes of the first
     /// revision. Events at revision `compacted` omit the previous version.
     pub(crate) fn events(&self, query: &WatchQuery, visited: u64, compacted: u64) -> Option<Events> {
-        let is_known_unchanged = match self.has_keys {
-            true => self.keys.is_known_unchanged(query)?,
-            false => (query.revision >= self.oldest_watchable()).then_some(false)?,
+        let revisions = match self.has_keys {
+            true => self.keys.revisions_to_search(query)?,
+            false => (query.revision >= self.oldest_watchable()).then_some(query.revision..=u64::MAX)?,
         };
-        let mut events = Events { records: Vec::new(), next: query.revision, visited };
-        let changes =
-            self.keys.changes_in_write_order(query.revision, visited).take_while(|_| !is_known_unchanged);
-        for (number, Change { new, old, .. }) in changes.enumerate() {
+        let visited = if *revisions.start() == query.revision { visited } else { 0 };
+        let mut events = Events { records: Vec::new(), next: *revisions.start(), visited };
+        let changes = self.keys.changes_in_write_order(events.next, visited);
+        let changes = changes.take_while(|change| revisions.contains(&change.new.revision()));
+        for (number, change @ Change { new, .. }) in changes.enumerate() {
             if new.revision() != events.next {
                 (events.next, events.visited) = (new.revision(), 0);
             }
             // As in etcd, omit the previous version if the key was deleted and recreated in the same revision.
-            let old =
-                old.as_ref().filter(|_| ![compacted, new.meta().create_revision].contains(&events.next));
+            let old = self
+                .keys
+                .previous(change)
+                .filter(|_| ![compacted, new.meta().create_revision].contains(&events.next));
             if number == MAX_CHANGES_PER_READ || add_record(&mut events.records, query, new, old).is_break() {
                 return Some(events);
             }
@@ -242,30 +247,30 @@ fn add_record(
 }
 
 impl Keys {
-    /// Returns true if the last revisions of the watched keys prove that no change matches, and false if the history
-    /// has to be searched. Returns `None` if changes that may match have been compacted.
-    fn is_known_unchanged(&self, query: &WatchQuery) -> Option<bool> {
+    /// Returns the revisions in which a change may match. Returns `None` if such changes have been compacted.
+    fn revisions_to_search(&self, query: &WatchQuery) -> Option<RangeInclusive<u64>> {
         let range = KeyRange { start: &query.start, end: &query.end };
-        self.has_changes_from(query.revision, range).then(|| {
-            self.revision().saturating_sub(query.revision) > MAX_PRECHECK_KEYS as u64
-                && self.count_with_deleted(range) <= MAX_PRECHECK_KEYS
-                && self.last_change(range) < query.revision
-        })
+        if !self.has_changes_from(query.revision, range) {
+            return None;
+        }
+        let is_worth_checking = self.count_changes_after(query.revision) > MAX_PRECHECK_KEYS
+            && self.count_with_deleted(range) <= MAX_PRECHECK_KEYS;
+        if !is_worth_checking {
+            return Some(query.revision..=u64::MAX);
+        }
+        Some(self.changed_revisions(range, query.revision).unwrap_or(self.revision() + 1..=u64::MAX))
     }
 
     fn changes(&self, query: &WatchQuery) -> Option<Changed> {
-        if self.is_known_unchanged(query)? {
-            let next = Position { revision: self.revision() + 1, after: Vec::new() };
-            return Some(Changed { next, ..Changed::default() });
-        }
-        Some(self.search_history(query))
+        Some(self.search_history(query, self.revisions_to_search(query)?))
     }
 
-    fn search_history(&self, query: &WatchQuery) -> Changed {
+    fn search_history(&self, query: &WatchQuery, revisions: RangeInclusive<u64>) -> Changed {
         let (mut records, mut count) = (Vec::new(), 0);
-        let from = Position { revision: query.revision, after: query.after.clone() };
-        let next = self.walk(&from, |Change { new, old, .. }| {
-            count += u32::from(add_record(&mut records, query, new, old.as_ref())?);
+        let (first, last) = revisions.into_inner();
+        let after = if first == query.revision { query.after.clone() } else { Vec::new() };
+        let next = self.walk(&Position { revision: first, after }, last, |change| {
+            count += u32::from(add_record(&mut records, query, &change.new, self.previous(change))?);
             ControlFlow::Continue(())
         });
         Changed { records, count, next }
@@ -276,19 +281,26 @@ impl Keys {
         from: &Position,
         mut visit: impl FnMut(u64, &'a [u8]),
     ) -> Position {
-        self.walk(from, |Change { new, .. }| {
+        self.walk(from, u64::MAX, |Change { new, .. }| {
             visit(new.revision(), new.key());
             ControlFlow::Continue(())
         })
     }
 
-    fn walk<'a>(&'a self, from: &Position, mut visit: impl FnMut(&'a Change) -> ControlFlow<()>) -> Position {
+    /// Visits the changes from `from` through revision `through`, and skips the rest of the history.
+    fn walk<'a>(
+        &'a self,
+        from: &Position,
+        through: u64,
+        mut visit: impl FnMut(&'a Change) -> ControlFlow<()>,
+    ) -> Position {
         let newest = self.revision();
         if from.revision > newest {
             return from.clone();
         }
         let mut last = None;
         let changes = self.changes_from(from.revision, &from.after);
+        let changes = changes.take_while(|change| change.new.revision() <= through);
         for (number, change) in changes.enumerate() {
             let revision = change.new.revision();
             if number == MAX_CHANGES_PER_READ || visit(change).is_break() {

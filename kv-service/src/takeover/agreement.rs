@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use futures_util::future::join_all;
-use kv_client::escape::printable;
+use kv_client::internal::escape::printable;
 use raft_net::connector::{Connector, Listener};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -75,7 +75,7 @@ pub(super) async fn reach(
     tokio::select! {
         biased;
         agreed = agreement.run(&server) => agreed,
-        never = Arc::clone(&server).run(listener) => match never {},
+        never = Arc::clone(&server).run(listener) => never,
     }
 }
 

@@ -12,7 +12,7 @@ use super::plan::Plan;
 use super::source::error_cause;
 use super::switch::PLAN;
 use crate::backup::etcd::directory::Member;
-use crate::backup::{Backup, NewNode, RestoreOptions, restore_with};
+use crate::backup::{Backup, NewNode, RestoreOptions, restore};
 use crate::config::TakeoverConfig;
 use crate::node::layout::{self, TAKEOVER_STAGING};
 use crate::store::{Loaded, Store};
@@ -22,6 +22,8 @@ pub(super) struct NewCluster {
     /// Each member's name and recorded peer address. The local member comes first.
     members: Vec<(String, String)>,
     token: String,
+    /// Whether `etcdutl` has restored the data from a snapshot, and etcd has never served it.
+    pub(super) is_restored: bool,
 }
 
 impl NewCluster {
@@ -35,7 +37,7 @@ impl NewCluster {
         let mut members: Vec<_> = members.iter().collect();
         members.sort_by_key(|member| member.id != local_id);
         let describe = |member: &Member| (name_of(member), member.address().expect("the URLs were checked"));
-        Self { members: members.into_iter().map(describe).collect(), token }
+        Self { members: members.into_iter().map(describe).collect(), token, is_restored: false }
     }
 
     pub(super) fn from_plan(plan: &Plan, local_id: u64) -> Self {
@@ -49,7 +51,7 @@ impl NewCluster {
 pub(super) fn write(store: Store, cluster: NewCluster, settings: &TakeoverConfig) -> Result<()> {
     let loaded = Loaded::from(store);
     checks::resources(loaded.summary.footprint, settings)?;
-    let NewCluster { mut members, token } = cluster;
+    let NewCluster { mut members, token, is_restored } = cluster;
     let (name, peer_address) = members[0].clone();
     let staging_dir = settings.dir.join(TAKEOVER_STAGING);
     let node = NewNode {
@@ -58,12 +60,17 @@ pub(super) fn write(store: Store, cluster: NewCluster, settings: &TakeoverConfig
         peer_address,
         client_address: settings.client_address.clone(),
     };
-    let mut options = RestoreOptions { token, nests: settings.use_member_dir, ..RestoreOptions::default() };
+    let mut options = RestoreOptions {
+        token,
+        nests: settings.use_member_dir,
+        is_takeover: !is_restored,
+        ..RestoreOptions::default()
+    };
     if members.len() > 1 {
         members.sort();
         options.initial_cluster = members;
     }
-    let restored = restore_with(Backup::from_etcd(&settings.dir, loaded, Vec::new()), &node, &options);
+    let restored = restore(Backup::from_etcd(&settings.dir, loaded, Vec::new()), &node, &options);
     let marked =
         restored.map_err(error_cause).and_then(|_| layout::write_markers(&staging_dir).map_err(Into::into));
     marked.map_err(|cause| {

@@ -33,7 +33,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Result, anyhow};
-use kv_client::escape::shell_operand;
+use kv_client::internal::escape::shell_operand;
 use raft_net::connector::{Connector, Listener};
 use tokio::sync::oneshot;
 
@@ -153,9 +153,10 @@ async fn prepare(
         let position = &source.position;
         let token = format!("etcd {:x}", position.cluster_id);
         let is_alone = position.members.len() == 1;
-        let cluster = NewCluster::new(&position.members, position.member_id, token, |member| {
+        let mut cluster = NewCluster::new(&position.members, position.member_id, token, |member| {
             if is_alone { job_settings.name.clone() } else { member.name.clone() }
         });
+        cluster.is_restored = true;
         copy::write(source.convert(position.applied)?, cluster, &job_settings)?;
         job_settings.set_fence()?;
         Ok(source)

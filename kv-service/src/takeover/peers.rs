@@ -1,13 +1,13 @@
 //! The peer protocol of a takeover: voters exchange progress reports, and one sends etcd's converted data to the rest.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::io::{self, BufWriter, ErrorKind, Write};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use parking_lot::Mutex;
 use raft_core::state_machine::StateMachine;
 use raft_net::connector::{Accepted, BoxStream, Connector, Listener};
 use serde::{Deserialize, Serialize};
@@ -68,7 +68,7 @@ impl Server {
         Arc::new(Self { source, local_report, peer_reports: Mutex::default(), report_changed: Notify::new() })
     }
 
-    pub(super) async fn run(self: Arc<Self>, listener: &mut dyn Listener) -> Infallible {
+    pub(super) async fn run(self: Arc<Self>, listener: &mut dyn Listener) -> ! {
         let mut connections = JoinSet::new();
         loop {
             while connections.try_join_next().is_some() {}
@@ -110,7 +110,7 @@ impl Server {
         {
             return;
         }
-        let mut peer_reports = self.peer_reports.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peer_reports = self.peer_reports.lock();
         if peer_reports.insert(id, report.clone()) != Some(report) {
             self.report_changed.notify_one();
         }

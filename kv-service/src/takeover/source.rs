@@ -1,8 +1,7 @@
 //! The input of a takeover: this member's etcd data directory, and its conversion into a store.
 
-use std::sync::{Mutex, PoisonError};
-
 use anyhow::{Result, anyhow};
+use parking_lot::Mutex;
 
 use super::plan::Position;
 use super::{checks, replay};
@@ -59,7 +58,7 @@ impl Source {
     }
 
     pub(super) fn take_kept(&self) -> Option<Store> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.kept.lock().take()
     }
 
     /// If the WAL contains unapplied membership changes, checks that applying them up to `through` yields `voters`.
@@ -86,7 +85,7 @@ impl Source {
 
     /// Like [`replay`](Self::replay), but caches the result so that it can be sent to the other members.
     pub(super) fn convert(&self, through: u64) -> Result<Store> {
-        let mut converted = self.converted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut converted = self.converted.lock();
         converted.take_if(|(last, _)| *last != through);
         if let Some((_, store)) = &*converted {
             return Ok(store.clone());

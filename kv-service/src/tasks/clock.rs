@@ -13,10 +13,11 @@
 //! clients can renew them. The time to apply a slow command, such as a large delete, also counts as
 //! a suspension, because some renewals wait for it.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kv_client::command::{Command, Envelope, UserId};
+use parking_lot::{Mutex, MutexGuard};
 use raft_core::driver::Applied;
 use raft_core::error::{ProposeError, ReadError};
 use raft_core::node::{self, Clock, Consistency, NodeHandle};
@@ -33,7 +34,7 @@ const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The cluster time, as a leader calculates it.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct ClusterTime {
+pub(crate) struct ClusterTime {
     anchor: Option<Anchor>,
     /// How long the process had been running at the last tick, excluding long suspensions.
     uptime: Duration,
@@ -55,12 +56,12 @@ impl ClusterTime {
     /// Creates a clock without an anchor. Between two calls of [`tick`](Self::tick), the clock
     /// advances by at most `max_step`.
     #[must_use]
-    pub fn new(max_step: Duration, now: Time) -> Self {
+    pub(crate) fn new(max_step: Duration, now: Time) -> Self {
         Self { max_step, ticked_at: now, ..Self::default() }
     }
 
     /// Advances the clock by the time since the last tick, but by at most `max_step`.
-    pub fn tick(&mut self, now: Time) {
+    pub(crate) fn tick(&mut self, now: Time) {
         (self.uptime, self.ticked_at) = (self.uptime_at(now), now);
     }
 
@@ -70,7 +71,7 @@ impl ClusterTime {
 
     /// Records that the cluster time was `cluster_micros` at the local time `at`. This pair is the anchor,
     /// from which all cluster times in `term` are calculated. Does nothing if `term` already has an anchor.
-    pub fn anchor(&mut self, term: Term, cluster_micros: u64, at: Time) {
+    pub(crate) fn anchor(&mut self, term: Term, cluster_micros: u64, at: Time) {
         if self.anchor.is_none_or(|anchor| anchor.term < term) {
             self.anchor = Some(Anchor { term, cluster_micros, uptime: self.uptime_at(at) });
         }
@@ -78,13 +79,13 @@ impl ClusterTime {
 
     /// Whether the anchor of `term` is set.
     #[must_use]
-    pub fn is_anchored(&self, term: Term) -> bool {
+    pub(crate) fn is_anchored(&self, term: Term) -> bool {
         self.anchor.is_some_and(|anchor| anchor.term == term)
     }
 
     /// The cluster time for an entry of `term`, in microseconds, or 0 while the term has no anchor.
     #[must_use]
-    pub fn micros(&self, term: Term, now: Time) -> u64 {
+    pub(crate) fn micros(&self, term: Term, now: Time) -> u64 {
         let Some(anchor) = self.anchor.filter(|anchor| anchor.term == term) else { return 0 };
         let elapsed = self.uptime_at(now).saturating_sub(anchor.uptime).as_micros();
         anchor.cluster_micros.saturating_add(u64::try_from(elapsed).unwrap_or(u64::MAX))
@@ -94,7 +95,7 @@ impl ClusterTime {
 /// A shared [`ClusterTime`]. The function [`run`] keeps it up to date, and the service uses the
 /// clock to timestamp each new entry.
 #[derive(Clone, Debug, Default)]
-pub struct ClusterClock {
+pub(crate) struct ClusterClock {
     time: Arc<Mutex<ClusterTime>>,
     clock: Clock,
     /// Set only with continuous backup, which needs wall-clock timestamps in log entries.
@@ -113,20 +114,19 @@ impl ClusterClock {
 
     /// The cluster time for an entry that is proposed now in `term`, in microseconds.
     #[must_use]
-    pub fn micros(&self, term: Term) -> u64 {
+    pub(crate) fn micros(&self, term: Term) -> u64 {
         self.time().micros(term, self.clock.now())
     }
 
     /// Whether the anchor of `term` is set. If so, this node has applied all entries of earlier
     /// terms, because the leader reads the anchor only after it has applied them.
     #[must_use]
-    pub fn is_anchored(&self, term: Term) -> bool {
+    pub(crate) fn is_anchored(&self, term: Term) -> bool {
         self.time().is_anchored(term)
     }
 
-    /// A panic cannot leave an incomplete value, so a poisoned lock is safe to use.
     fn time(&self) -> MutexGuard<'_, ClusterTime> {
-        self.time.lock().unwrap_or_else(PoisonError::into_inner)
+        self.time.lock()
     }
 
     /// Proposes an internal command, one not requested by a client, as the leader of `term`.
@@ -158,7 +158,7 @@ impl ClusterClock {
 
 /// Ticks the clock. Each time this node becomes the leader, reads the cluster time from the store
 /// and continues from that time. Returns when the node has stopped.
-pub async fn run(clock: ClusterClock, node: NodeHandle<Store>, max_step: Duration) {
+pub(crate) async fn run(clock: ClusterClock, node: NodeHandle<Store>, max_step: Duration) {
     *clock.time() = ClusterTime::new(max_step, clock.clock.now());
     let mut observed = node.observe();
     loop {
@@ -195,13 +195,6 @@ pub async fn run(clock: ClusterClock, node: NodeHandle<Store>, max_step: Duratio
             return;
         }
     }
-}
-
-/// The same as [`run`].
-#[doc(hidden)]
-#[deprecated(note = "use `clock::run`")]
-pub async fn keep(clock: ClusterClock, node: NodeHandle<Store>, max_step: Duration) {
-    run(clock, node, max_step).await;
 }
 
 #[cfg(test)]

@@ -7,11 +7,12 @@ mod tests;
 mod tracker;
 mod unapplied;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use kv_client::command::{AccessError, Command, UserId};
+use parking_lot::{Mutex, MutexGuard};
 use raft_core::block::Block;
 use raft_core::error::{ProposeError, ReadError};
 use raft_core::node::{Consistency, NodeHandle};
@@ -47,8 +48,7 @@ pub(crate) struct LeaseTimes {
 
 impl LeaseTimes {
     fn times(&self) -> MutexGuard<'_, ExpiryTracker> {
-        // A panic never leaves the times invalid, so a poisoned lock is safe to use.
-        self.times.lock().unwrap_or_else(PoisonError::into_inner)
+        self.times.lock()
     }
 
     /// Renews leases at cluster time `now`; see [`ExpiryTracker::renew`]. `store` plus `unapplied_blocks` must
@@ -64,7 +64,7 @@ impl LeaseTimes {
         unapplied_blocks: &[Block],
     ) -> Vec<Result<Renewal, AccessError>> {
         let (mut times, mut cost) = (self.times(), 0);
-        let mut unapplied = self.unapplied.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unapplied = self.unapplied.lock();
         unapplied.update(store, unapplied_blocks);
         let within_budget = |lease: &u64| {
             let before = cost;

@@ -3,10 +3,10 @@
 //!
 //! Tasks that send requests live in `service`: `removal`, `upgrade` and `divergence`.
 
-pub mod clock;
+pub(crate) mod clock;
 pub(crate) mod deletions;
 mod history_size;
 pub(crate) mod lease_expiry;
 pub(crate) mod notifier;
-pub mod retention;
+pub(crate) mod retention;
 pub(crate) mod workers;

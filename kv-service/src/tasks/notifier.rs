@@ -13,9 +13,9 @@
 //! watch only if it discards a change that the watch has yet to read, or if the watch is still catching up. Even then, a
 //! watch that was up to date a moment ago gets [`COMPACTION_GRACE`] to read the discarded changes from a copy.
 //!
-//! The notifier and the watches run on worker threads. They read a [`Feed`], which is a copy of the parts of the store
+//! The notifier and the watches usually run on worker threads. They read a [`Feed`], which is a copy of the parts of the store
 //! that watches need, made by the consensus thread. On machines with few cores, the consensus thread does small amounts
-//! of matching itself, which is cheaper than waking a worker.
+//! of matching and delivery itself, which is cheaper than waking a worker.
 //!
 //! Invariant (paused): a watch registers and reads only while the notifier is [paused](Notifier::pause), with a feed
 //! that contains all changes that the notifier has processed.
@@ -25,11 +25,12 @@ mod ranges;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use kv_client::protocol::WatchQuery;
+use parking_lot::{Mutex, MutexGuard};
 use raft_core::error::ReadError;
 use raft_core::node::{Consistency, NodeHandle};
 use raft_core::types::LogIndex;
@@ -126,8 +127,7 @@ pub(crate) struct Registration {
 
 impl Inbox {
     fn labels(&self) -> MutexGuard<'_, VecDeque<i64>> {
-        // A panic never leaves the queue invalid, so a poisoned lock is safe to use.
-        self.labels.lock().unwrap_or_else(PoisonError::into_inner)
+        self.labels.lock()
     }
 
     fn push(&self, label: i64) {
@@ -169,8 +169,7 @@ impl Notifier {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // A panic never leaves the state invalid, so a poisoned lock is safe to use.
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.state.lock()
     }
 
     /// The backlog in which the store must keep compacted changes for the notifier.
@@ -181,6 +180,11 @@ impl Notifier {
     /// The number of registered watches.
     pub(crate) fn count(&self) -> u64 {
         self.0.count.load(Ordering::Relaxed)
+    }
+
+    /// Whether matching all watches, or removing them, is quick enough for the consensus thread.
+    pub(crate) fn has_few_watches(&self) -> bool {
+        self.count() <= MAX_INLINE_WATCHES
     }
 
     /// The oldest revision that a watch has yet to read. Ignores watches that a compaction at `oldest` has overtaken.
@@ -279,7 +283,7 @@ impl Notifier {
                     let is_small = processed
                         .replace(feed.mark())
                         .is_some_and(|before| !has_retained && feed.has_few_changes_since(before));
-                    if is_small && self.count() <= MAX_INLINE_WATCHES && workers.shared_thread().is_some() {
+                    if is_small && self.has_few_watches() && workers.shared_thread().is_some() {
                         self.clone().process(feed).await;
                     } else {
                         workers.run(self.clone().process(feed)).await?;

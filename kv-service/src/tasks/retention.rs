@@ -59,7 +59,7 @@ const SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The limits of the store.
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
+pub(crate) struct Limits {
     /// The maximum age of the history. [`Duration::MAX`] means no limit.
     pub history_age: Duration,
     /// The maximum size of the history in bytes.

@@ -13,7 +13,7 @@ pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     tokio::spawn::<Task>(Box::pin(task));
 }
 
-/// A handle to the worker threads. The default value uses the caller's runtime instead, as the simulation requires.
+/// A handle to the worker threads. The default value uses the caller's runtime instead.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Workers {
     runtime: Option<Handle>,

@@ -16,7 +16,7 @@ use kv_client::protocol::MemberStatus;
 use raft_core::configuration::Configuration;
 use raft_core::fs::StdFs;
 
-use crate::node::data_dir::{DataDirectory, FolderError, is_data_loss, recorded_formats};
+use crate::node::data_dir::{DataDirError, DataDirectory, is_data_loss, recorded_formats};
 use crate::node::layout;
 use crate::service::member_status;
 
@@ -36,7 +36,7 @@ pub enum InspectError {
     Snapshots(#[from] raft_snapshot::FsError),
     /// The data directory cannot be listed, or has a newer format.
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    DataDir(#[from] DataDirError),
     /// The snapshot does not fit in the container's available memory.
     #[error("{0}")]
     Memory(io::Error),

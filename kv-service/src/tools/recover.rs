@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 use std::{fmt, fs};
 
-use kv_client::escape::{printable, shell_operand, shell_option};
+use kv_client::internal::escape::{printable, shell_operand, shell_option};
 use raft_core::configuration::{Member, MemberRole};
 use raft_core::fs::StdFs;
 use raft_core::lone_survivor::Report;
@@ -25,8 +25,8 @@ use raft_net::connector::Connector;
 use raft_net::tls::TlsError;
 use tokio::runtime::Builder;
 
-use crate::backup::{LONG_REVISION_ADVICE, clock_behind_warning};
-use crate::config::{Address, Config, Encryption, ExtraSettings, NetworkConfig, NodeConfig};
+use crate::backup::clock_behind_warning;
+use crate::config::{Address, NetworkConfig, TlsSettings};
 use crate::daemon::Ports;
 use crate::daemon::recovery::PreparedRecovery;
 pub use crate::daemon::recovery::{Alive, RecoverError};
@@ -71,8 +71,8 @@ impl Survivor {
         Ok(Self { examined, directory, bump: None, log_modified_ms })
     }
 
-    /// Makes the recovery advance the revision by `count`. By default, the revision jumps to the current Unix time in
-    /// microseconds.
+    /// Makes the recovery advance the revision by `count`. By default, the revision is derived from the current
+    /// time.
     pub const fn bump_revision(&mut self, count: NonZero<u64>) {
         self.bump = Some(count.get());
     }
@@ -89,16 +89,10 @@ impl Survivor {
     /// # Errors
     /// [`RecoverError::Alive`] if the cluster is, or may be, still available. [`RecoverError::Tls`] or
     /// [`RecoverError::Runtime`] if the requests cannot be sent.
-    pub fn ask_others(&self, encryption: Option<&Encryption>) -> Result<(), RecoverError> {
-        self.query_peers(&Network::new(encryption)?.connector(), &[])
-    }
-
-    /// Like [`ask_others`](Self::ask_others), but uses the certificates and peer addresses from the node's config.
-    ///
-    /// # Errors
-    /// The errors of [`ask_others`](Self::ask_others).
-    pub fn ask_others_with(&self, config: &Config, extra: &ExtraSettings) -> Result<(), RecoverError> {
-        self.query_peers_over(&NodeConfig::resolve(config.clone(), extra).network)
+    pub fn ask_others(&self, tls: &TlsSettings) -> Result<(), RecoverError> {
+        let encryption = tls.encryption("kvd recover", Vec::new());
+        let encryption = encryption.map_err(|error| TlsError::Options { reason: error.to_string() })?;
+        self.query_peers(&Network::new(encryption.as_ref())?.connector(), &[])
     }
 
     pub(crate) fn query_peers_over(&self, network: &NetworkConfig) -> Result<(), RecoverError> {
@@ -118,7 +112,7 @@ impl Survivor {
     /// Performs the recovery, which durably makes this node the only member of a new cluster.
     ///
     /// # Errors
-    /// [`RecoverError::Write`] or [`RecoverError::Folder`] if a write fails. The operator can then
+    /// [`RecoverError::Write`] or [`RecoverError::DataDir`] if a write fails. The operator can then
     /// run the command again. [`RecoverError::Bump`] if the revision would overflow.
     pub fn go_on(self) -> Result<Report, RecoverError> {
         if let Some(bump) = self.bump.filter(|bump| *bump > MAX_REVISION_OR_INDEX) {
@@ -139,7 +133,7 @@ impl fmt::Debug for Survivor {
 
 /// The report shown to the operator before the recovery.
 #[derive(Clone, Copy, Debug)]
-pub struct Prospect<'a>(pub &'a Survivor);
+pub(crate) struct Prospect<'a>(pub(crate) &'a Survivor);
 
 impl fmt::Display for Prospect<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -168,9 +162,8 @@ impl fmt::Display for Prospect<'_> {
                  ahead of this node."
             )?,
             None => {
-                writeln!(f, "\nNote: {LONG_REVISION_ADVICE}.")?;
                 if let Some(warning) = clock_behind_warning(system_ms(), self.0.log_modified_ms) {
-                    writeln!(f, "WARNING: {warning}. Correct the clock before the node starts.")?;
+                    writeln!(f, "\nWARNING: {warning}. Correct the clock before the node starts.")?;
                 }
             }
         }
@@ -192,12 +185,12 @@ impl fmt::Display for Prospect<'_> {
 
 /// The instructions shown to the operator after the recovery.
 #[derive(Clone, Copy, Debug)]
-pub struct Outlook<'a>(pub &'a Report);
+pub(crate) struct Outlook<'a>(pub(crate) &'a Report);
 
 impl Outlook<'_> {
     /// Returns the instructions with `etcdctl` commands instead of `kvctl` commands.
     #[must_use]
-    pub fn for_etcd(self) -> String {
+    pub(crate) fn for_etcd(self) -> String {
         let Report { survivor, new_cluster, configuration, .. } = self.0;
         format!(
             "Done: {} is the only voter of cluster {new_cluster} (entry {configuration}). Start it as before. If \

@@ -1,5 +1,6 @@
 //! Saves backups of a running cluster, and creates new clusters from them.
 
+use std::assert_matches;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -71,7 +72,7 @@ async fn a_new_cluster_continues_from_a_backup() {
     client.show_lease(lease).await.unwrap();
     // A client that resumes a watch from the old cluster must learn that it has missed changes.
     let missed = client.watch("key/later").since(lost_revision + 1).next().await;
-    assert!(matches!(missed, Err(Error::NotApplied(Cause::Refused(_)))), "{missed:?}");
+    assert_matches!(missed, Err(Error::NotApplied(Cause::Refused(_))));
     client.put("key/000", "new").await.unwrap();
 
     // The other nodes join with empty directories.
@@ -133,24 +134,6 @@ async fn a_restore_warns_if_the_clock_is_behind_the_revisions_of_the_backup() {
         assert_eq!(restored.out.contains("warning: this machine's clock"), warns, "{restored:?}");
         node.start();
     }
-}
-
-#[tokio::test]
-async fn a_restore_accepts_the_flags_that_its_warning_about_long_revisions_names() {
-    let cluster = Cluster::start(1);
-    cluster.leader().await;
-    let file = cluster.scratch().join("backup");
-    cluster.kvctl(&["snapshot", "save", file.to_str().unwrap()]).await.succeeds();
-    let restore = |name: &str, flags: &[&str]| {
-        let dir = cluster.scratch().join(name);
-        snapshot("restore", &file, &[&["--dir", dir.to_str().unwrap()], flags].concat()).succeeds().out
-    };
-    let first = restore("first", &[]);
-    let advice = first.lines().find(|line| line.contains("16 digits")).expect(&first);
-    let flags: Vec<_> =
-        advice.split([' ', ',']).filter(|word| word.starts_with("--") || *word == "1000000000").collect();
-    let second = restore("second", &flags);
-    assert!(!second.contains("16 digits"), "{second}");
 }
 
 #[tokio::test]

@@ -89,7 +89,7 @@ async fn a_restricted_user_gets_no_trace_of_other_keys() {
 }
 
 #[tokio::test]
-async fn the_host_header_check_applies_to_browsers_but_not_scripts() {
+async fn a_foreign_host_name_gets_no_keys_but_metrics_and_probes() {
     let metrics = free_addresses(1).remove(0);
     let mut cluster = Cluster::start_with(1, &["--listen-metrics", &format!("http://{metrics}")]);
     cluster.leader().await;
@@ -104,7 +104,12 @@ async fn the_host_header_check_applies_to_browsers_but_not_scripts() {
         ("/snapshot", format!("host: rebound.example\r\n{browser}"), 421),
         ("/snapshot", "host: rebound.example\r\naccept-language: en".to_owned(), 421),
         ("/snapshot", format!("host: 10.0.0.1\r\n{browser}"), 200),
-        ("/snapshot", "host: any.example\r\nuser-agent: curl/8".to_owned(), 200),
+        ("/snapshot", "host: any.example\r\nuser-agent: curl/8".to_owned(), 421),
+        ("/snapshot", "host: any.example\r\nsec-kvd-tool: kvctl".to_owned(), 200),
+        ("/top", "host: any.example".to_owned(), 421),
+        ("/top", "host: localhost".to_owned(), 200),
+        ("/metrics", "host: any.example".to_owned(), 200),
+        ("/readyz", "host: any.example".to_owned(), 200),
         ("/ui", format!("host: any.example\r\n{browser}"), 200),
         ("/", "host: localhost\r\naccept: text/html".to_owned(), 302),
         ("/", "host: localhost".to_owned(), 404),

@@ -121,6 +121,9 @@ async fn a_client_needs_an_allowed_host_and_is_revoked_without_a_restart() {
     ca.revoke(&[&issued[0]], true);
     eventually("the revocation", async || (code(0).await == 0).then_some(())).await;
     cluster.nodes[0].wait_for_log("is revoked").await;
+    let mut stream = connectors[0].connect(&cluster.nodes[0].client).await.unwrap();
+    let told = tokio::io::AsyncReadExt::read_u8(&mut stream).await.unwrap_err().to_string();
+    assert!(told.contains("the certificate \"CN=app\" is revoked"), "{told}");
     fs::write(crl, "damaged").unwrap();
     eventually("the reload", async || {
         assert_eq!([code(0).await, code(1).await], [0, 200]);
@@ -215,6 +218,23 @@ async fn only_the_permitted_versions_and_cipher_suites_connect() {
             let code = status(&connector(options), &cluster.nodes[0].client, "/version", "").await;
             assert_eq!(code, expected, "{rule}: {version:?} {suite}");
         }
+    }
+}
+
+#[tokio::test]
+async fn a_client_that_trusts_the_generated_certificate_connects_after_a_restart() {
+    let mut cluster = Cluster::plan(1, &["--client-self-signed"]);
+    start(&mut cluster, "").await;
+    let node = &mut cluster.nodes[0];
+    let mut options = TlsOptions::default();
+    options.authority = Some(node.dir.join("fixtures/client/cert.pem"));
+    options.servers = Servers::Host;
+    let trusting = connector(options);
+    for _ in 0..2 {
+        let answers = async || (status(&trusting, &node.client, "/version", "").await == 200).then_some(());
+        eventually("a trusted answer", answers).await;
+        node.kill();
+        node.start();
     }
 }
 

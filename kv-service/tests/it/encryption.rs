@@ -2,6 +2,7 @@
 
 mod switching;
 
+use std::assert_matches;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -114,7 +115,7 @@ async fn only_programs_with_a_certificate_can_use_a_cluster() {
         assert_eq!(status(&foreign, address, "POST", &json).await, None, "{json}");
         assert_eq!(status(&known, peer, "POST", &json).await, None, "{json}");
         let response = Grpc::connect(&anonymous, address).await.unwrap().call::<(), ()>(path, &()).await;
-        assert!(matches!(response, Err(GrpcError::Status { code: 16, .. })), "{path}: {response:?}");
+        assert_matches!(response, Err(GrpcError::Status { code: 16, .. }), "{path}: {response:?}");
     }
     // Over HTTP and gRPC, the node refuses each request of a client without a certificate. Over kvd's own
     // protocol, it refuses the whole connection.

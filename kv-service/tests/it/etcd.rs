@@ -20,6 +20,7 @@ mod moving;
 mod probes;
 mod protocol;
 mod queues;
+mod ranges;
 mod recovery;
 mod rollback;
 mod snapshots;

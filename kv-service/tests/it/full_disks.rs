@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use kv_client::{Client, Error, TcpConnector};
-use kv_service::replica::{Application, Options, Replica};
+use kv_service::replica::{Application, Options, ReplicaBuilder};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
@@ -210,7 +210,7 @@ async fn a_replica_of_another_application_shortens_its_log_on_a_small_disk() {
         return eprintln!("SKIPPED: mounting a small file system needs root");
     };
     let options = Options::new(&node.dir, node.peer.parse().unwrap(), [&node.peer]);
-    let (replica, text) = (Replica::start(options, Bytes(0)).await.unwrap(), "x".repeat(1 << 20));
+    let (replica, text) = (ReplicaBuilder::new(options).start(Bytes(0)).await.unwrap(), "x".repeat(1 << 20));
     eventually("a leader", async || replica.execute(&text).await.ok()).await;
     for _ in 0..240 {
         tokio::time::timeout(RECOVERY_TIMEOUT, replica.execute(&text))

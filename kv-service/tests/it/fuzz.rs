@@ -12,7 +12,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::BytesMut;
 use kv_client::TcpConnector;
 use kv_client::protocol::{Body, ClientHello, PREAMBLE, ProtocolRange, Request, decode_head, encode_head};
-use kv_service::config::{Command, Config, Invocation};
+use kv_service::internal::effective_config;
 use raft_core::rng::Rng;
 
 use crate::cluster::{Cluster, WAIT_TIMEOUT, env_number};
@@ -199,10 +199,7 @@ fn configuration() {
     let effective = |text: &[u8]| {
         fs::write(&file, text).unwrap();
         let words = ["kvd", "config", "--config", file.path().to_str().unwrap()].map(Into::into);
-        let invocation = Invocation::parse(words).map_err(|error| error.to_string())?;
-        let Command::Config(args) = &invocation.command else { unreachable!() };
-        let config = Config::try_from(args.settings.clone()).map_err(|error| error.to_string())?;
-        Ok::<_, String>(invocation.effective(Some(&config)))
+        effective_config(words)
     };
     effective(effective(b"log-retain = 9223372036854775808").unwrap().as_bytes()).unwrap();
     let all = effective(b"lease-drift = 10\njoin = [\"127.0.0.1:7201\"]").unwrap();

@@ -41,7 +41,7 @@ pub(crate) fn calls() -> Vec<(String, &'static str)> {
 pub(crate) fn request(method: &str, path: &str, headers: &[u8], body: &[u8]) -> Vec<u8> {
     let length = body.len();
     let head = format!(
-        "{method} {path} HTTP/1.1\r\nhost: node\r\nconnection: close\r\ncontent-length: {length}\r\n"
+        "{method} {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\ncontent-length: {length}\r\n"
     );
     [head.as_bytes(), headers, b"\r\n", body].concat()
 }

@@ -13,13 +13,13 @@ use crate::cluster::{Cluster, eventually, kvctl, kvd};
 const NAME: &str = "a\x1b[31m\n\u{202e}\"b";
 const ESCAPED: &str = r#"a\u{1b}[31m\n\u{202e}"b"#;
 
-/// Encodes `text` with CRLF line endings as UTF-16LE with a BOM, UTF-16BE without one, and UTF-8 with a BOM.
+/// Encodes `text` with CRLF line endings as UTF-16LE, UTF-16BE and UTF-8, each with a BOM.
 fn windows_encodings(text: &str) -> [Vec<u8>; 3] {
     let windows = text.trim_end().replace('\n', "\r\n");
     let with_bom = format!("\u{feff}{windows}");
     [
         with_bom.encode_utf16().flat_map(u16::to_le_bytes).collect(),
-        windows.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+        with_bom.encode_utf16().flat_map(u16::to_be_bytes).collect(),
         with_bom.into(),
     ]
 }
@@ -95,7 +95,7 @@ fn variables_with_spaces_and_carriage_returns_give_the_clean_settings() {
 fn each_boolean_variable_takes_the_usual_words() {
     let home = tempfile::tempdir().unwrap();
     let needed = ["--join=a:1,127.0.0.1:7201", "--tls-ca=a", "--tls-cert=b", "--tls-key=c"];
-    let command = <kv_service::config::Cli as clap::CommandFactory>::command();
+    let command = kv_service::internal::command_line();
     let settings = command.find_subcommand("run").unwrap().get_arguments();
     let switches = settings.filter(|setting| !setting.get_action().takes_values());
     let switches: Vec<_> = switches.filter_map(clap::Arg::get_env).collect();

@@ -1,5 +1,6 @@
 //! Tests leases, locks and elections on real clusters.
 
+use std::assert_matches;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
@@ -28,10 +29,10 @@ async fn timed_the_keys_of_a_lease_disappear_at_one_revision_when_it_is_not_rene
     let first = lease.put("leased/1", "v").await.unwrap().revision;
     lease.put("leased/2", "v").await.unwrap();
     client.put("free", "v").await.unwrap();
-    assert!(matches!(
+    assert_matches!(
         client.grant_lease(7, TTL).await,
         Err(Error::Rejected(Rejection::LeaseExists { lease: 7 }))
-    ));
+    );
     sleep(SAFE_TTL + TTL).await;
     assert!(!lease.is_lost(), "it is renewed");
     assert_eq!(client.prefix("leased/").next_page().await.unwrap().unwrap().records.len(), 2);
@@ -50,10 +51,10 @@ async fn timed_the_keys_of_a_lease_disappear_at_one_revision_when_it_is_not_rene
     assert_eq!(keys(next_deletes().await), ["leased/1", "leased/2"]);
     assert_eq!(keys(next_deletes().await), ["short/1", "short/2"], "no client renews this lease");
     assert!((SAFE_TTL - TTL / 2..MAX_WAIT).contains(&granted.elapsed()), "{:?}", granted.elapsed());
-    assert!(matches!(
+    assert_matches!(
         client.renew_lease(unrenewed).await,
         Err(Error::Rejected(Rejection::LeaseUnknown { .. }))
-    ));
+    );
     assert!(client.get("free").await.unwrap().value.is_some());
 }
 

@@ -1,5 +1,6 @@
 //! Tests the limits for requests and connections of clients.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use kv_client::command::{
@@ -68,10 +69,10 @@ async fn an_invalid_request_is_refused_and_the_connection_stays_open() {
     assert_eq!((reply.id, reply.result), (7, Err(Refusal::BadRequest(BadRequest::Undecodable { protocol }))));
     let write = || Body::Write { tag: None };
     let refused = client.call_with_payload(write(), b"\x01\xffno command", 5000).unwrap_err();
-    assert!(matches!(refused, Refusal::BadRequest(BadRequest::Command(_))), "{refused:?}");
+    assert_matches!(refused, Refusal::BadRequest(BadRequest::Command(_)));
     let tag = Some(SessionTag { session: 1, sequence: 5000, lowest_unacknowledged: 1 });
     let refused = client.call_with_payload(Body::Write { tag }, &put(b"key", b"value"), 5000).unwrap_err();
-    assert!(matches!(refused, Refusal::BadRequest(BadRequest::Command(_))), "{refused:?}");
+    assert_matches!(refused, Refusal::BadRequest(BadRequest::Command(_)));
     client.put(b"key", b"value", 5000).unwrap();
 }
 
@@ -132,10 +133,7 @@ async fn a_client_above_the_limit_is_refused_and_the_others_stay() {
     let address = &cluster.nodes[0].client;
     let (mut first, second) = (Client::connect(address), Client::connect(address));
     let (mut third, hello) = Client::handshake(address, ProtocolRange::OURS);
-    assert!(
-        matches!(hello, ServerHello::Refused(HelloRefusal::TooManyConnections { most: 2, .. })),
-        "{hello:?}"
-    );
+    assert_matches!(hello, ServerHello::Refused(HelloRefusal::TooManyConnections { most: 2, .. }));
     assert!(third.next_frame().is_none(), "the connection is closed");
     first.put(b"key", b"value", 5000).unwrap();
     drop(second);

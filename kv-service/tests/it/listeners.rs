@@ -167,8 +167,10 @@ async fn the_port_for_metrics_needs_no_login_serves_no_data_and_survives_idle_co
 
 #[tokio::test]
 async fn only_the_allowed_hosts_and_origins_are_served() {
-    let cluster =
-        Cluster::start_with(1, &words("--allowed-hosts node,::1 --allowed-origins https://app.test"));
+    let cluster = Cluster::start_with(
+        1,
+        &words("--allowed-hosts node,localhost,::1 --allowed-origins https://app.test"),
+    );
     let address = &cluster.nodes[0].client;
     wait_ready(&TcpConnector, address).await;
     for (host, code) in [("node:1", "200"), ("[::1]", "200"), ("[::1]:1", "200"), ("node.test", "421")] {

@@ -147,7 +147,7 @@ async fn corrupt_entries_are_repaired_while_the_cluster_serves() {
 async fn members_repair_each_other_without_a_leader() {
     let mut cluster = Cluster::start(3);
     let client = cluster.client();
-    let keys = [b'a', b'b', b'c'].map(|byte| [byte; 64]);
+    let keys = b"abc".map(|byte| [byte; 64]);
     for key in &keys {
         client.put(key, b"intact").await.expect("three nodes are a cluster");
     }

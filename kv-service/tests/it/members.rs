@@ -165,6 +165,18 @@ async fn a_learner_is_replaced_by_a_learner() {
 }
 
 #[tokio::test]
+async fn a_new_member_loads_its_snapshot_while_it_arrives() {
+    let mut cluster = crate::lost_files::stopped_with_snapshots().await;
+    cluster.nodes[0].start();
+    cluster.client().put(b"last", b"value").await.unwrap();
+    let at = cluster.add();
+    cluster.add_member(at, &["--learner"]).await.succeeds();
+    cluster.nodes[at].wait_for_value("last", b"value").await;
+    cluster.nodes[at].wait_for_log("the snapshot was loaded while it arrived").await;
+    cluster.settle().await;
+}
+
+#[tokio::test]
 #[ignore = "slow"]
 async fn a_repeated_replacement_waits_for_the_one_in_progress() {
     let mut cluster = Cluster::start(3);

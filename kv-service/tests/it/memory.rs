@@ -76,7 +76,8 @@ async fn full_memory_refuses_writes_and_long_answers_until_a_delete_makes_room()
     assert!((60..320).contains(&keys), "{keys}");
     let status = cluster.leader_status().await;
     assert!(
-        status.store.lacks_room && status.notes().any(|note| note.contains("fill the memory")),
+        status.store.lacks_room
+            && status.problems.iter().any(|problem| problem.message.contains("fill the memory")),
         "{status:?}"
     );
 

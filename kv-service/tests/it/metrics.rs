@@ -108,8 +108,10 @@ async fn the_dashboard_and_the_alerts_use_existing_metrics() {
     cluster.settle().await;
     let metrics = scrape(&cluster.nodes[leader].client).await;
     let names = metrics.keys().filter_map(|name| name.split('{').next());
-    // Only nodes with TLS export the certificate metric, so the test adds its name to the scraped names.
-    let existing: HashSet<_> = names.chain(["kv_certificate_expiry_timestamp_seconds"]).collect();
+    // Only nodes with TLS export the certificate metrics, so the test adds their names to the scraped names.
+    let with_tls =
+        ["kv_certificate_expiry_timestamp_seconds", "kv_client_certificate_expiry_timestamp_seconds"];
+    let existing: HashSet<_> = names.chain(with_tls).collect();
     for (file, text) in [("grafana.json", DASHBOARD), ("alerts.yaml", ALERTS)] {
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         let used: HashSet<_> =

@@ -154,7 +154,7 @@ impl IssuedCert {
 }
 
 pub(crate) fn connector(options: TlsOptions) -> TlsConnector<TcpConnector> {
-    TlsConnector::new(TcpConnector, Arc::new(Tls::load_with(options).expect("valid certificates")))
+    TlsConnector::new(TcpConnector, Arc::new(Tls::load(options).expect("valid certificates")))
 }
 
 /// Runs the program `openssl` in a directory, for the kinds of certificates that rcgen does not create.

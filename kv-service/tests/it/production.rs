@@ -1,6 +1,7 @@
 //! Checks the README's claims with mutual TLS, authentication, continuous backup and a memory limit enabled. The chaos
 //! test checks the consistency guarantees in the same configuration.
 
+use std::assert_matches;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
@@ -179,7 +180,7 @@ async fn a_certificate_user_who_connects_before_the_node_knows_the_users_is_not_
     let mut watches = WatchStream::open(&endpoint, false).await.unwrap();
     watches.create(WatchCreateRequest { key: "app/key".into(), ..Default::default() }, 0);
     let deadline = || tokio::time::Instant::now() + WAIT_TIMEOUT;
-    assert!(matches!(watches.next(deadline()).await, Ok(Some(Notice::Created))));
+    assert_matches!(watches.next(deadline()).await, Ok(Some(Notice::Created)));
 
     deployment.enable_authentication();
     client.put("app/key", "after").await.unwrap();

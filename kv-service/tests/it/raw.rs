@@ -1,5 +1,6 @@
 //! A client that sends arbitrary bytes, to test requests that the client library would not send.
 
+use std::assert_matches;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
@@ -46,7 +47,7 @@ pub(crate) fn frame(head: &[u8], tail: &[u8]) -> Vec<u8> {
 impl Client {
     pub(crate) fn connect(address: &str) -> Self {
         let (client, hello) = Self::handshake(address, ProtocolRange::OURS);
-        assert!(matches!(hello, ServerHello::Welcome(_)), "{hello:?}");
+        assert_matches!(hello, ServerHello::Welcome(_));
         client
     }
 

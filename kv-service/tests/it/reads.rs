@@ -1,5 +1,7 @@
 //! Tests reads on leaders and followers, with different kinds of consistency.
 
+use std::assert_matches;
+
 use kv_client::ReadOptions;
 use kv_client::command::Query;
 use kv_client::protocol::{Answer, Body, Consistency, Refusal};
@@ -32,7 +34,7 @@ async fn a_follower_redirects_writes_to_the_leader_and_serves_reads_itself() {
             assert_eq!(found, value.as_bytes(), "the read sees the acknowledged write");
         }
         let (answer, _) = client.call(get(b"key", Consistency::Serializable, 0), 5000).unwrap();
-        assert!(matches!(answer, Answer::Value(Some(_))), "{answer:?}");
+        assert_matches!(answer, Answer::Value(Some(_)));
     }
 }
 

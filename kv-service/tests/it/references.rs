@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-use clap::{Arg, CommandFactory};
-use kv_service::config::Cli;
+use clap::Arg;
+use kv_service::internal::command_line;
 
 use crate::cluster::{WAIT_TIMEOUT, eventually};
 use crate::encryption::{self, Certificates};
@@ -51,7 +51,7 @@ fn row(setting: &Arg) -> Option<String> {
 
 #[test]
 fn the_reference_lists_each_setting() {
-    let command = Cli::command();
+    let command = command_line();
     let mut groups = Vec::<(&str, String)>::new();
     for setting in command.find_subcommand("run").unwrap().get_arguments() {
         let row = row(setting)

@@ -10,7 +10,7 @@ mod replicas;
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -18,14 +18,11 @@ use std::time::Duration;
 use bytes::BytesMut;
 use futures_util::future::join_all;
 use kv_client::command::Secret;
-use kv_client::protocol::{
-    Credentials, HelloRefusal, PREAMBLE, ServerHello, Welcome, decode_head, encode_head,
-};
+use kv_client::protocol::{Credentials, HelloRefusal, PREAMBLE, ServerHello, decode_head};
 use kv_client::{Client, FRAME_LIMITS, Options};
-use kv_service::backup::{Backup, BackupError, ContinuousBackup, Conversion, convert};
-use kv_service::config::MomentArgs;
+use kv_service::backup::{Backup, BackupError, Conversion, convert};
+use kv_service::internal::{ContinuousBackup, RestorePointArgs};
 use raft_net::frame::FrameDecoder;
-use raft_net::handshake::ProtocolRange;
 use tempfile::TempDir;
 use tokio::time::timeout;
 
@@ -229,7 +226,7 @@ fn archives() -> Vec<String> {
 /// Reads a data directory, a backup file, or the last moment of a continuous backup.
 fn read_newest(source: &Path) -> Result<Backup, BackupError> {
     match ContinuousBackup::open(source)? {
-        Some(continuous) => continuous.read(&MomentArgs::default(), &|_| {}),
+        Some(continuous) => continuous.read(&RestorePointArgs::default(), &|_| {}),
         None => Backup::read(source),
     }
 }
@@ -265,19 +262,6 @@ async fn opens_and_accepts_writes(mut fixture: Fixture) {
 
     let is_format_0 = fixture.name.starts_with("cd7c1a0");
     assert_eq!((fixture.has_format(0), fixture.has_format(2)), (is_format_0, true));
-    let stranger = raft_net::Local {
-        node_id: raft_core::NodeId::new(1).expect("1 is a valid id"),
-        name: "stranger".to_owned(),
-        peer_address: String::new(),
-        client_address: String::new(),
-        cluster_id: None,
-        join: Vec::new(),
-    };
-    let peer = fixture.address(1, 7201);
-    let greeting = raft_net::greet(&raft_net::connector::TcpConnector, &peer, &stranger, WAIT_TIMEOUT).await;
-    let with_old_peer =
-        greeting.expect("n1 responds").hello.opening.protocol.common(ProtocolRange { oldest: 1, newest: 1 });
-    assert_eq!(with_old_peer.is_none(), is_format_0, "{}", fixture.name);
 }
 
 #[tokio::test]
@@ -426,22 +410,4 @@ async fn a_client_of_another_version_learns_which_side_to_upgrade() {
         stream.read_exact(&mut answer).unwrap();
         assert_eq!(answer, own);
     }
-}
-
-#[test]
-fn kvctl_says_that_a_node_of_format_0_needs_an_upgrade() {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    // Like a node of cd7c1a0, this server closes the connection unless it can decode the hello.
-    std::thread::spawn(move || {
-        for mut stream in listener.incoming().map(Result::unwrap) {
-            if read_hello(&mut stream) == OLD_HELLO {
-                let welcome = Welcome { protocol: 1, cluster_id: None, node_id: 1, name: "old".to_owned() };
-                let answer = raw::frame(&encode_head(&ServerHello::Welcome(welcome)), &[]);
-                stream.write_all(&[&PREAMBLE[..], &answer].concat()).unwrap();
-            }
-        }
-    });
-    let said = run(kvctl().args(["-e", &address, "--timeout", "2s", "put", "a", "b"]));
-    assert!(said.code != Some(0) && said.err.contains("node old supports 0: upgrade the node"), "{said:?}");
 }

@@ -11,15 +11,17 @@ mod mistakes;
 mod on_disk;
 mod orderly_stop;
 mod preferred_leader;
+mod standing;
 mod versions;
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use kv_service::replica::{
     Application, Consistency, Event, ExtraOptions, MemberError, MemberRole, Options, ProposeError, ReadError,
-    Replica, Simple, TlsFiles,
+    Replica, ReplicaBuilder, Simple, TlsFiles,
 };
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
@@ -68,9 +70,7 @@ impl TestSite {
         let mut extra = ExtraOptions::default();
         (extra.timeout, extra.log.segment_bytes) = (WAIT_TIMEOUT, 1 << 20);
         adjust(&mut options, &mut extra);
-        Replica::start_with_extra(options, extra, Simple(Counter::default()))
-            .await
-            .expect("the replica starts")
+        builder(options, extra).start(Counter::default()).await.expect("the replica starts")
     }
 
     async fn start_three(&self) -> Vec<Node> {
@@ -102,7 +102,7 @@ async fn each_replica_serves_commands_and_reads_right_after_startup() {
         let encoded = postcard::to_stdvec(&0_i64).unwrap();
         assert_eq!(replica.propose(encoded.clone()).await.unwrap().reply, Some(13));
         let too_long = replica.propose(vec![0; 100 << 20]).await;
-        assert!(matches!(too_long, Err(ProposeError::TooLarge { .. })), "{too_long:?}");
+        assert_matches!(too_long, Err(ProposeError::TooLarge { .. }));
         assert_eq!(replica.problem(), None);
         let metrics = replica.metrics();
         assert!(metrics.log.entries.get() >= 3 && metrics.network.bytes_sent.get() > 0);
@@ -112,10 +112,7 @@ async fn each_replica_serves_commands_and_reads_right_after_startup() {
     let (done, outcome) = tokio::sync::oneshot::channel();
     let term = node.observe().borrow().term;
     node.submit_in_term(term.next(), vec![0].into(), |result| drop(done.send(result))).await;
-    assert!(
-        matches!(outcome.await, Ok(Err(ProposeError::NotLeader { .. }))),
-        "the node leads in another term"
-    );
+    assert_matches!(outcome.await, Ok(Err(ProposeError::NotLeader { .. })), "the node leads in another term");
 }
 
 #[tokio::test]
@@ -186,7 +183,7 @@ async fn without_a_quorum_a_command_times_out() {
     let is_named =
         |problem: &String| problem.contains(&silent) && problem.contains("correct the list of replicas");
     eventually("the replica names its problem", async || alone.problem().filter(is_named)).await;
-    assert!(matches!(alone.members().await, Err(MemberError::Unavailable(_))));
+    assert_matches!(alone.members().await, Err(MemberError::Unavailable(_)));
     alone.node().shutdown().await;
     eventually("the replica stops", async || {
         (alone.execute(&1).await == Err(ProposeError::Stopped)).then_some(())
@@ -208,7 +205,7 @@ async fn timed_an_isolated_leader_times_out_requests_and_stops_leading_at_shutdo
     drop(replicas);
     assert_eq!(alone.execute(&1).await, Err(ProposeError::Unknown));
     let read = alone.read(Consistency::Linearizable, |counter| counter.0).await;
-    assert!(matches!(read, Err(ReadError::Unconfirmed { .. })), "the replica still leads: {read:?}");
+    assert_matches!(read, Err(ReadError::Unconfirmed { .. }), "the replica still leads: {read:?}");
     alone.node().shutdown().await;
     eventually("the stream ends", async || alone.leaders().next().await.is_none().then_some(())).await;
 }
@@ -253,7 +250,7 @@ async fn a_follower_adds_replaces_and_removes_members() {
         members.len() == 3 && members.iter().all(|member| member.role == MemberRole::Voter),
         "{members:?}"
     );
-    assert!(matches!(fourth.remove_member(&site.addresses[at]).await, Err(MemberError::Refused(_))));
+    assert_matches!(fourth.remove_member(&site.addresses[at]).await, Err(MemberError::Refused(_)));
 
     wiped.stop().await.unwrap();
     let silent = |status: raft_core::node::NodeStatus| {
@@ -277,14 +274,14 @@ async fn the_streams_show_each_command_and_each_leader() {
     let old = replicas.remove(leader(&replicas).await);
     assert_eq!(sum(&replicas[0]).await, 100);
     let (mut events, mut leaders) = (replicas[0].events(), replicas[0].leaders());
-    assert!(matches!(events.next().await, Some(Event::State(_, Counter(100)))));
+    assert_matches!(events.next().await, Some(Event::State(_, Counter(100))));
     let first = leaders.next().await.unwrap();
     old.execute(&1).await.unwrap();
     old.stop().await.unwrap();
     replicas[1].execute(&2).await.unwrap();
     for expected in [1, 2] {
         let event = timeout(WAIT_TIMEOUT, events.next()).await.unwrap();
-        assert!(matches!(event, Some(Event::Command(_, delta)) if delta == expected), "{event:?}");
+        assert_matches!(event, Some(Event::Command(_, delta)) if delta == expected);
     }
     let second =
         eventually("the next leader", async || leaders.next().await.filter(|now| now.leader.is_some())).await;
@@ -294,7 +291,7 @@ async fn the_streams_show_each_command_and_each_leader() {
     for _ in 0..1100 {
         replicas[0].execute(&1).await.unwrap();
     }
-    assert!(matches!(events.next().await, Some(Event::State(_, Counter(1203)))));
+    assert_matches!(events.next().await, Some(Event::State(_, Counter(1203))));
     replicas.remove(0).stop().await.unwrap();
     assert!(events.next().await.is_none());
 }
@@ -322,4 +319,10 @@ async fn replicas_with_certificates_refuse_one_without() {
     assert!(
         raft_net::greet(&kv_client::TcpConnector, &site.addresses[0], &local, WAIT_TIMEOUT).await.is_err()
     );
+}
+
+pub(crate) fn builder(options: Options, extra: ExtraOptions) -> ReplicaBuilder {
+    let mut builder = ReplicaBuilder::new(options);
+    builder.extra = extra;
+    builder
 }

@@ -1,5 +1,7 @@
 //! Tests a cluster with many sessions that no client has closed.
 
+use std::assert_matches;
+
 use kv_client::command::{Command, Outcome};
 use kv_client::protocol::{Answer, Body};
 
@@ -19,7 +21,7 @@ fn leak_sessions(address: &str) {
         }
         for _ in 0..500 {
             let (reply, _) = client.reply();
-            assert!(matches!(reply.result, Ok(Answer::Applied(Outcome::SessionOpened { .. }))), "{reply:?}");
+            assert_matches!(reply.result, Ok(Answer::Applied(Outcome::SessionOpened { .. })), "{reply:?}");
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Tests transactions, history and quotas on real clusters.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use kv_client::command::{
@@ -35,7 +36,7 @@ async fn a_follower_forwards_writes_and_serves_them_at_once() {
         assert!(found.value == "50" || found.value == "100", "{found:?}");
         let error =
             client.increment("text", i64::MAX).await.and(client.increment("text", 1).await).unwrap_err();
-        assert!(matches!(error, Error::Rejected(Rejection::Overflow)), "{error}");
+        assert_matches!(error, Error::Rejected(Rejection::Overflow));
         client.delete("text").await.unwrap();
     }
     assert_eq!(cluster.client().get("counter").await.unwrap().value.unwrap().bytes, "100");
@@ -65,7 +66,7 @@ async fn old_revisions_are_readable_on_every_node_until_compacted() {
                 let read = node.direct_client().with_reads(options).get("key").await;
                 if is_compacted && *revision < compacted {
                     let Err(Error::NotApplied(Cause::Refused(failure))) = read else { panic!("{read:?}") };
-                    assert!(matches!(failure.problem, Problem::Refused(_)), "{failure}");
+                    assert_matches!(failure.problem, Problem::Refused(_), "{failure}");
                 } else {
                     assert_eq!(read.unwrap().value.unwrap().bytes, number.to_string());
                 }

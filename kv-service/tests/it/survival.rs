@@ -1,5 +1,6 @@
 //! Tests clusters whose nodes are killed and restarted.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use kv_client::command::Query;
@@ -46,8 +47,8 @@ async fn timed_with_two_of_three_down_calls_fail_within_their_deadline_and_repor
     let written = short_deadline_client.put(b"key", b"after").await;
     let read = short_deadline_client.get(b"key").await;
     assert!(began.elapsed() < Duration::from_secs(6), "{:?}", began.elapsed());
-    assert!(matches!(written, Err(Error::Unknown(_))), "{written:?}");
-    assert!(matches!(read, Err(Error::NotApplied(Cause::DeadlinePassed { .. }))), "{read:?}");
+    assert_matches!(written, Err(Error::Unknown(_)));
+    assert_matches!(read, Err(Error::NotApplied(Cause::DeadlinePassed { .. })));
     // Without a majority, the leader steps down. Then it refuses further proposals.
     let node = &cluster.nodes[leader];
     eventually("a leader that has stepped down", async || {

@@ -1,5 +1,6 @@
 //! Tests users, roles and passwords, through all protocols.
 
+use std::assert_matches;
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -116,7 +117,7 @@ async fn a_user_can_use_only_the_keys_of_its_roles() {
     let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
     child.stdin.take().unwrap().write_all(b"another\n").unwrap();
     assert!(child.wait().unwrap().success());
-    assert!(matches!(ann.put("app/1", "y").await, Err(Error::NotApplied(Cause::Refused(_)))));
+    assert_matches!(ann.put("app/1", "y").await, Err(Error::NotApplied(Cause::Refused(_))));
 
     cluster.kvctl(&["get", "secret"]).await.fails(7, &["requires authentication", "--user NAME"]);
     let arguments: Vec<_> =
@@ -244,10 +245,7 @@ async fn every_kind_of_request_needs_a_login() {
             exchange(&TcpConnector, address, &request("POST", &json, &[], b"{}"), WAIT_TIMEOUT).await;
         assert!(response.contains(expected), "{json}: {response}");
         let response = grpc.call::<(), ()>(path, &()).await;
-        assert!(
-            matches!(&response, Err(GrpcError::Status { text, .. }) if text.contains(expected)),
-            "{path}: {response:?}"
-        );
+        assert_matches!(&response, Err(GrpcError::Status { text, .. }) if text.contains(expected), "{path}");
     }
 }
 
@@ -263,7 +261,7 @@ async fn enabling_access_control_again_ends_the_connections_with_stolen_tokens()
     thief.get("app/1").await.unwrap();
     let root = client(&cluster, Some("root"));
     root.change_access(AccessChange::Enable).await.unwrap();
-    assert!(matches!(thief.get("app/1").await, Err(Error::NotApplied(Cause::Refused(_)))));
+    assert_matches!(thief.get("app/1").await, Err(Error::NotApplied(Cause::Refused(_))));
     root.get("app/1").await.expect("a client with a password logs in again");
 }
 

@@ -1,5 +1,6 @@
 //! Tests watches on real clusters.
 
+use std::assert_matches;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -99,8 +100,9 @@ async fn timed_a_watch_of_a_compacted_revision_fails_with_the_oldest_one() {
     client.compact(4).await.unwrap();
     let error = timeout(TIMEOUT, client.watch("k").since(3).next()).await.unwrap().unwrap_err();
     let Error::NotApplied(Cause::Refused(failure)) = &error else { panic!("{error}") };
-    assert!(
-        matches!(failure.problem, Problem::Refused(Refusal::Compacted { wanted: 3, oldest: 4 })),
+    assert_matches!(
+        failure.problem,
+        Problem::Refused(Refusal::Compacted { wanted: 3, oldest: 4 }),
         "{error}"
     );
     assert_eq!(next(&mut client.watch("k").since(4)).await.revision, 4);
@@ -120,7 +122,7 @@ async fn timed_a_started_watch_returns_later_changes_and_reports_its_progress() 
         Update { revision, changes: Vec::new() }
     );
     let records: Vec<_> = client.prefix("").into_stream().try_collect().await.unwrap();
-    assert!(matches!(&records[..], [only] if only.value == "after"));
+    assert_matches!(&records[..], [only] if only.value == "after");
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use kv_service::replica::{
     Application, Consistency, DiskReplica, Event, ExtraOptions, Options, ProposeError, ReadError, Replica,
-    Simple, StartError,
+    ReplicaBuilder, Simple, StartError,
 };
 
 use crate::applications::{Command, Database, Journal, OldJournal, Reply, Tail};
@@ -45,16 +45,16 @@ impl Node {
         let file = options.dir.with_extension("db");
         match binary {
             Binary { is_on_disk: false, is_upgraded: false } => {
-                Replica::start_with_extra(options, extra, Simple::default()).await.map(Self::OldInMemory)
+                builder(options, extra).start_state_machine(Simple::default()).await.map(Self::OldInMemory)
             }
             Binary { is_on_disk: false, is_upgraded: true } => {
-                Replica::start_with_extra(options, extra, Simple::default()).await.map(Self::InMemory)
+                builder(options, extra).start_state_machine(Simple::default()).await.map(Self::InMemory)
             }
             Binary { is_on_disk: true, is_upgraded: false } => {
-                DiskReplica::start(options, extra, Database::open(file)).await.map(Self::OldOnDisk)
+                builder(options, extra).start_on_disk(Database::open(file)).await.map(Self::OldOnDisk)
             }
             Binary { is_on_disk: true, is_upgraded: true } => {
-                DiskReplica::start(options, extra, Database::open(file)).await.map(Self::OnDisk)
+                builder(options, extra).start_on_disk(Database::open(file)).await.map(Self::OnDisk)
             }
         }
     }
@@ -111,4 +111,10 @@ async fn count_gaps<A: Application>(replica: &Replica<Simple<A>>, tally: &Tally)
 
 async fn count_restores<const VERSION: u32>(replica: &DiskReplica<Database<VERSION>>, tally: Arc<Tally>) {
     _ = replica.read(Consistency::Serializable, |db| db.tally.set(tally).is_ok()).await;
+}
+
+fn builder(options: Options, extra: ExtraOptions) -> ReplicaBuilder {
+    let mut builder = ReplicaBuilder::new(options);
+    builder.extra = extra;
+    builder
 }

@@ -1,9 +1,8 @@
 //! Builds blocks. The builder copies each command once, and calculates its checksum at the same time.
 
 use bytes::{BufMut, BytesMut};
-use smallvec::smallvec;
 
-use super::{Block, EntryKind, ROW_BYTES, TermRun};
+use super::{Block, EntryKind, ROW_BYTES, TermRun, TermRuns};
 use crate::types::{LogIndex, Term};
 
 /// Collects the entries of a block. The leader assigns the first index and the term when it finishes the
@@ -94,7 +93,7 @@ impl BlockBuilder {
             return None;
         }
         assert!(u32::try_from(self.payload.len()).is_ok(), "a block's payload must be smaller than 4 GiB");
-        let runs = smallvec![TermRun { first, term }];
+        let runs = TermRuns::from([TermRun { first, term }]);
         Some(Block::new(runs, self.table.freeze(), self.payload.freeze()))
     }
 }

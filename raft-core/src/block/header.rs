@@ -67,10 +67,9 @@ impl BlockHeader {
             return Err(BlockError::Shape { first, entries, runs });
         }
         let len = FIXED_BYTES + runs as usize * RUN_BYTES;
-        let body = bytes.get(FIXED_BYTES..len).ok_or_else(|| truncated(len))?;
-        let runs = body
-            .chunks_exact(RUN_BYTES)
-            .map(|mut run| TermRun { first: LogIndex(run.get_u64_le()), term: Term(run.get_u64_le()) })
+        let mut body = bytes.get(FIXED_BYTES..len).ok_or_else(|| truncated(len))?;
+        let runs = (0..runs)
+            .map(|_| TermRun { first: LogIndex(body.get_u64_le()), term: Term(body.get_u64_le()) })
             .collect();
         let header = Self { first, entries, payload_bytes, runs };
         header.check()?;

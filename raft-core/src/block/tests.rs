@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 
 fn sample() -> Block {
@@ -58,7 +60,7 @@ fn a_header_round_trips_and_every_truncation_is_refused() {
     assert_eq!(BlockHeader::decode(&bytes), Ok((header.clone(), bytes.len())));
     assert_eq!(bytes.len(), header.encoded_len());
     for len in 0..bytes.len() {
-        assert!(matches!(BlockHeader::decode(&bytes[..len]), Err(BlockError::TruncatedHeader { .. })));
+        assert_matches!(BlockHeader::decode(&bytes[..len]), Err(BlockError::TruncatedHeader { .. }));
     }
 }
 
@@ -73,17 +75,17 @@ fn an_invalid_block_is_rejected_with_a_specific_error() {
         change(&mut header);
         rebuild(header, block.table()).unwrap_err()
     };
-    assert!(matches!(error_with(&|h| h.entries = 0), BlockError::Shape { .. }));
-    assert!(matches!(error_with(&|h| h.runs.clear()), BlockError::Shape { .. }));
-    assert!(matches!(error_with(&|h| h.first = LogIndex(u64::MAX)), BlockError::Shape { .. }));
-    assert!(matches!(error_with(&|h| h.runs[1].term = Term(3)), BlockError::Runs { .. }));
-    assert!(matches!(error_with(&|h| h.runs[1].first = LogIndex(14)), BlockError::Runs { .. }));
-    assert!(matches!(error_with(&|h| h.runs[0].first = LogIndex(9)), BlockError::Runs { .. }));
-    assert!(matches!(error_with(&|h| h.entries = 3), BlockError::Length { part: "table", .. }));
-    assert!(matches!(error_with(&|h| h.payload_bytes = 1), BlockError::Length { part: "payload", .. }));
+    assert_matches!(error_with(&|h| h.entries = 0), BlockError::Shape { .. });
+    assert_matches!(error_with(&|h| h.runs.clear()), BlockError::Shape { .. });
+    assert_matches!(error_with(&|h| h.first = LogIndex(u64::MAX)), BlockError::Shape { .. });
+    assert_matches!(error_with(&|h| h.runs[1].term = Term(3)), BlockError::Runs { .. });
+    assert_matches!(error_with(&|h| h.runs[1].first = LogIndex(14)), BlockError::Runs { .. });
+    assert_matches!(error_with(&|h| h.runs[0].first = LogIndex(9)), BlockError::Runs { .. });
+    assert_matches!(error_with(&|h| h.entries = 3), BlockError::Length { part: "table", .. });
+    assert_matches!(error_with(&|h| h.payload_bytes = 1), BlockError::Length { part: "payload", .. });
     let mut table = block.table().to_vec();
     table[ROW_BYTES] = 4;
-    assert!(matches!(rebuild(block.header(), &table), Err(BlockError::Length { .. })));
+    assert_matches!(rebuild(block.header(), &table), Err(BlockError::Length { .. }));
     table[ROW_BYTES] = 5;
     table[8] = 7;
     assert_eq!(rebuild(block.header(), &table), Err(BlockError::Row { index: LogIndex(10), kind: 7 }));

@@ -27,7 +27,7 @@ where
 
     /// Schedules a background read: the closure `look` runs in a [`StateJob`] once entry `at` is applied. It sees the
     /// state as of exactly that entry, unless the entry was already applied or a snapshot skips over it.
-    pub fn look_in_background(&mut self, at: LogIndex, look: Look<M>) {
+    pub fn read_in_background(&mut self, at: LogIndex, look: Look<M>) {
         self.applier.push_read(at, look);
     }
 

@@ -25,7 +25,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-pub use change::{ChangeError, ExtraChange, MemberChange};
+pub use change::{ChangeError, MemberChange, MembershipChange};
 
 use crate::membership::quorum::Quorum;
 use crate::types::{ClusterId, NodeId};
@@ -210,14 +210,13 @@ impl Configuration {
     }
 
     /// Replaces the notes, ignoring empty notes and notes for non-members.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_notes(self, mut notes: BTreeMap<NodeId, Vec<u8>>) -> Self {
         notes.retain(|id, note| !note.is_empty() && self.member(*id).is_some());
         Self { notes, ..self }
     }
 
-    /// Returns a member's *note*: application data attached through [`ExtraChange::notes`]. Notes are opaque to Raft and
+    /// Returns a member's *note*: application data attached through [`MembershipChange::notes`]. Notes are opaque to Raft and
     /// are kept until the member is removed.
     #[must_use]
     pub fn note(&self, id: NodeId) -> &[u8] {

@@ -59,7 +59,7 @@ impl Quorum {
             if voters.is_empty() {
                 return None;
             }
-            let mut values = SmallVec::<[T; 9]>::new();
+            let mut values = SmallVec::<T, 9>::new();
             for &voter in voters {
                 values.push(value(voter));
             }

@@ -17,7 +17,7 @@ use super::handle::{
 use super::metrics::{Metrics, Positions, Stopwatch};
 use super::reads::{ReadCallback, Reads};
 use super::turn_timer::TurnTimer;
-use super::{Clock, Events, ExtraParts};
+use super::{Clock, Events, Hooks};
 use crate::driver::{Driver, Event, Outcome, StateJob, StateJobDone};
 use crate::error::{Halt, ProposeError, ReadError, TransferError};
 use crate::raft::input::Ticket;
@@ -80,9 +80,7 @@ where
 {
     pub(super) fn new(
         mut driver: Driver<L, T, S, M>,
-        ExtraParts { clock, unclaimed, applied: blocks, freezes_in_background, first_look, .. }: ExtraParts<
-            M,
-        >,
+        Hooks { clock, unclaimed, applied: blocks, freezes_in_background, initial_read, .. }: Hooks<M>,
         (sender, requests): (mpsc::Sender<Request<M>>, mpsc::Receiver<Request<M>>),
         events: Events,
     ) -> (Self, NodeHandle<M>) {
@@ -100,8 +98,8 @@ where
         if freezes_in_background {
             driver.freeze_in_background();
         }
-        if let Some((at, read)) = first_look {
-            driver.look_in_background(at, read);
+        if let Some((at, read)) = initial_read {
+            driver.read_in_background(at, read);
         }
         driver.report_discarded(Arc::new(|copy| drop(tokio::task::spawn_blocking(move || drop(copy)))));
         let event_loop = Self {
@@ -305,15 +303,15 @@ where
                 done(Err(ReadError::StateLost))
             }
             Request::BackgroundRead(at, done) => {
-                self.driver.look_in_background(at, Box::new(|state, applied| done(Ok((state, applied)))));
+                self.driver.read_in_background(at, Box::new(|state, applied| done(Ok((state, applied)))));
             }
             Request::Initialize(configuration, done) => {
                 self.proposals.insert(ticket, done);
                 self.driver.initialize(now, ticket, configuration);
             }
-            Request::ChangeMembers(changes, extra, done) => {
+            Request::ChangeMembers(change, done) => {
                 self.proposals.insert(ticket, done);
-                self.driver.change_members_with(now, ticket, &changes, &extra);
+                self.driver.change_members(now, ticket, change);
             }
             Request::Transfer(to, reply) => {
                 self.transfers.insert(ticket, reply);
@@ -338,7 +336,7 @@ where
                 }
             }
             Request::TriggerSnapshot => self.driver.trigger_snapshot(),
-            Request::SetLowOnSpace(is_low) => self.driver.set_low_on_room(now, is_low),
+            Request::SetLowOnSpace(is_low) => self.driver.set_low_disk_space(now, is_low),
             Request::Shutdown => return ControlFlow::Break(()),
         }
         ControlFlow::Continue(())
@@ -484,8 +482,6 @@ where
         term,
         leader: raft.leader_id(),
         transferring_to: raft.transferring_to(),
-        #[expect(deprecated, reason = "old programs read the field")]
-        handing_over_to: raft.transferring_to(),
         cluster_id: raft.hard_state().cluster_id,
         configuration: raft.configuration().cloned(),
         configuration_index: raft.configuration_index(),

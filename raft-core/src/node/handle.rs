@@ -15,7 +15,7 @@ use super::submitted::Submitted;
 use crate::block::Block;
 use crate::driver::Applied;
 use crate::error::{ProposeError, ReadError, TransferError, leader_text};
-use crate::membership::configuration::{Configuration, ExtraChange, MemberChange};
+use crate::membership::configuration::{Configuration, MembershipChange};
 use crate::raft::{RoleName, Status};
 use crate::state_machine::StateMachine;
 use crate::time::Time;
@@ -38,7 +38,7 @@ async fn await_read<R>(
 #[derive(Clone, Debug, Default)]
 pub struct Command {
     /// A short prefix that the application adds, for example a session id and a timestamp.
-    pub head: SmallVec<[u8; 48]>,
+    pub head: SmallVec<u8, 48>,
     /// The bytes from the client.
     pub body: Bytes,
 }
@@ -91,9 +91,6 @@ pub struct Observation {
     pub configuration_committed: bool,
     /// On a leader: the target of the leadership transfer in progress.
     pub transferring_to: Option<NodeId>,
-    #[doc(hidden)]
-    #[deprecated(note = "use `transferring_to`")]
-    pub handing_over_to: Option<NodeId>,
     /// On a leader: whether an entry of its own term is committed.
     pub own_term_committed: bool,
     /// On a leader: whether too few voters have enough disk space for new entries.
@@ -156,7 +153,7 @@ pub(super) enum Request<M: StateMachine> {
     ReadAhead(ReadAheadDone<M>),
     BackgroundRead(LogIndex, ReadDone<M>),
     Initialize(Configuration, ProposalDone<M>),
-    ChangeMembers(Vec<MemberChange>, ExtraChange, ProposalDone<M>),
+    ChangeMembers(MembershipChange, ProposalDone<M>),
     Transfer(Option<NodeId>, oneshot::Sender<Result<NodeId, TransferError>>),
     Status(oneshot::Sender<NodeStatus>),
     Maintain(Box<dyn FnOnce(&mut M) + Send>),
@@ -231,22 +228,10 @@ impl<M: StateMachine> NodeHandle<M> {
     /// # Errors
     /// The errors of [`propose`](Self::propose), and [`ProposeError::Change`] if the change is invalid or not
     /// possible now.
-    pub async fn change_members(&self, changes: Vec<MemberChange>) -> Result<EntryId, ProposeError> {
-        self.change_members_with(changes, ExtraChange::default()).await
-    }
-
-    /// Like [`change_members`](Self::change_members), with the additional options in [`ExtraChange`].
-    ///
-    /// # Errors
-    /// The errors of [`change_members`](Self::change_members).
-    pub async fn change_members_with(
-        &self,
-        changes: Vec<MemberChange>,
-        extra: ExtraChange,
-    ) -> Result<EntryId, ProposeError> {
+    pub async fn change_members(&self, change: impl Into<MembershipChange>) -> Result<EntryId, ProposeError> {
         let (done, outcome) = oneshot::channel();
         let done: ProposalDone<M> = Box::new(move |result| respond(done, result.map(|applied| applied.id)));
-        let request = Request::ChangeMembers(changes, extra, done);
+        let request = Request::ChangeMembers(change.into(), done);
         self.requests.send(request).await.map_err(|_| ProposeError::Stopped)?;
         let id = outcome.await.unwrap_or(Err(ProposeError::Unknown))?;
         let is_complete = |seen: &Observation| {
@@ -481,7 +466,6 @@ impl<M: StateMachine> NodeHandle<M> {
     /// Runs state machine housekeeping, such as memory defragmentation, on the node's task. `step` must be fast and have
     /// no effect visible to entries, reads or snapshots. Returns `None` if a background job owns the state machine or the
     /// node has stopped.
-    #[doc(hidden)]
     pub async fn maintain<R: Send + 'static>(
         &self,
         step: impl FnOnce(&mut M) -> R + Send + 'static,
@@ -500,7 +484,7 @@ impl<M: StateMachine> NodeHandle<M> {
 
     /// Tells the node whether the disk is low on free space, for example if the next snapshot would not fit.
     /// A leader that is low on space transfers leadership to a voter with enough space, if there is one.
-    pub async fn set_low_on_room(&self, is_low: bool) {
+    pub async fn set_low_disk_space(&self, is_low: bool) {
         // If the send fails, the node has stopped, and the request has no effect.
         drop(self.requests.send(Request::SetLowOnSpace(is_low)).await);
     }
@@ -521,9 +505,7 @@ pub(super) fn respond<T>(reply: oneshot::Sender<T>, value: T) {
 /// Fails a request because the node has stopped.
 pub(super) fn fail_stopped<M: StateMachine>(request: Request<M>) {
     match request {
-        Request::Propose(_, _, _, done)
-        | Request::Initialize(_, done)
-        | Request::ChangeMembers(_, _, done) => {
+        Request::Propose(_, _, _, done) | Request::Initialize(_, done) | Request::ChangeMembers(_, done) => {
             done(Err(ProposeError::Stopped));
         }
         Request::Read(_, done) | Request::BackgroundRead(_, done) => done(Err(ReadError::Stopped)),

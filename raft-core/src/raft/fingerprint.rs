@@ -88,6 +88,7 @@ impl Raft {
             campaigned_at: _,
             late_vote_delay: _,
             effects: _,
+            founding_term: _,
             halted,
         } = &self.server;
         let election_timeout = options.election_timeout;

@@ -155,9 +155,7 @@ impl Leader {
     /// Runs after each batch of inputs: sends the new entries to the followers, and answers confirmed reads.
     pub(super) fn finish_batch(&mut self, server: &mut Server) {
         self.measure_latencies(server);
-        if self.reads.begin_round(server.now, server.options.heartbeat_interval) {
-            self.send_heartbeats(server);
-        }
+        self.send_read_round(server);
         self.replicate(server);
         self.confirm_reads(server);
         self.schedule_announcement(server);

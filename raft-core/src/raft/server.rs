@@ -37,7 +37,7 @@ use crate::raft::server::transfers::Transfers;
 use crate::rng::Rng;
 use crate::snapshot::SnapshotMeta;
 use crate::time::Time;
-use crate::types::{EntryId, HardState, LogIndex, NodeId};
+use crate::types::{EntryId, HardState, LogIndex, NodeId, Term};
 
 /// The most election timeouts by which slow disks can extend an election, and so delay the retry after a split vote.
 const MAX_ELECTION_EXTENSION: u32 = 10;
@@ -73,6 +73,8 @@ pub(super) struct Server {
     pub(super) disk_is_full: bool,
     /// Whether a peer with an empty log gets the snapshot, even if the log still starts at the first entry.
     pub(super) starts_peers_from_snapshot: bool,
+    /// The current term once this node has created a cluster.
+    pub(super) founding_term: Term,
     /// The newest snapshot that the snapshot store has published (made durable and available).
     pub(super) snapshot: SnapshotMeta,
     /// The last index of the snapshot before `snapshot`, or zero if none was published since this node started.

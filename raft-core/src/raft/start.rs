@@ -69,6 +69,7 @@ impl Raft {
             next_request: rng.next_u64(),
             disk_is_full: false,
             starts_peers_from_snapshot: false,
+            founding_term: Term(1),
             rng,
             now,
             hard_state,
@@ -140,6 +141,13 @@ impl Raft {
         self.server.starts_peers_from_snapshot = true;
     }
 
+    /// Makes the first election of a cluster that this node creates follow `term`. Terms need not be consecutive, and the
+    /// first entry keeps term 1.
+    #[cfg(feature = "node")]
+    pub(crate) fn set_founding_term(&mut self, term: Term) {
+        self.server.founding_term = term.max(Term(1));
+    }
+
     /// Creates a cluster with this first configuration. The node must not belong to a cluster yet. Returns
     /// the id of the entry that contains the configuration.
     ///
@@ -164,7 +172,7 @@ impl Raft {
             return Err(ProposeError::TooLarge { found, limit });
         }
         let cluster_id = Some(configuration.cluster_id());
-        server.set_hard_state(HardState { cluster_id, current_term: Term(1), voted_for: None });
+        server.set_hard_state(HardState { cluster_id, current_term: server.founding_term, voted_for: None });
         let mut entries = BlockBuilder::new();
         entries.push(EntryKind::Configuration, &[&payload]);
         let block = entries.finish(LogIndex(1), Term(1)).expect("the builder holds one entry");

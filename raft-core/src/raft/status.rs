@@ -52,9 +52,6 @@ pub struct Status {
     /// Whether the node stepped down because its connections kept failing, and has no entry from a later term yet. If so,
     /// it delays campaigning.
     pub failed_to_replicate: bool,
-    #[doc(hidden)]
-    #[deprecated(note = "use `disk_is_full || disk_hangs`")]
-    pub disk_is_stuck: bool,
     /// What this node knows about the other members, if it is the leader. Otherwise empty.
     pub peers: Vec<PeerStatus>,
 }
@@ -163,8 +160,6 @@ impl Raft {
             disk_is_full: server.disk_is_full,
             disk_hangs: server.disk_hangs(),
             failed_to_replicate: server.failed_to_replicate(),
-            #[expect(deprecated, reason = "old programs read the field")]
-            disk_is_stuck: server.disk_is_full || server.disk_hangs(),
             peers: self.peers(),
         }
     }

@@ -18,9 +18,6 @@ use super::suite::{Crash, Passed, SuiteFailure};
 use crate::snapshot::SnapshotMeta;
 use crate::storage::{LogEvent, LogStore, Recovered, StoreError};
 
-#[doc(hidden)]
-pub type LogFailure = SuiteFailure<LogSentence>;
-
 /// Runs the store under test on a storage medium, such as a simulated disk. The suite creates a new harness
 /// with an empty medium for each check.
 pub trait LogHarness {
@@ -73,9 +70,9 @@ pub trait LogHarness {
     }
 }
 
-sentences! {
+rules! {
     /// A requirement of the [`LogStore`] contract.
-    LogSentence {
+    LogRule {
         Order: "writes take effect in submission order, and the parts of a write take effect in field order",
         Durable: "a write is reported Durable only when neither it nor an earlier write can be lost",
         Cumulative: "Durable is cumulative and in submission order, and eventually covers every write",
@@ -95,15 +92,13 @@ sentences! {
     }
 }
 
-type CheckResult<T = ()> = Result<T, SuiteFailure<LogSentence>>;
+type CheckResult<T = ()> = Result<T, SuiteFailure<LogRule>>;
 
 /// Runs the whole suite. `new_harness` creates a harness with an empty medium.
 ///
 /// # Errors
 /// The first violation that the suite finds.
-pub fn check_log_store<H: LogHarness>(
-    mut new_harness: impl FnMut() -> H,
-) -> CheckResult<Passed<LogSentence>> {
+pub fn check_log_store<H: LogHarness>(mut new_harness: impl FnMut() -> H) -> CheckResult<Passed<LogRule>> {
     recovery::check(&mut new_harness)?;
     reads::check(&mut new_harness)?;
     let mut skipped = faults::check(&mut new_harness)?;

@@ -16,7 +16,7 @@ use crate::block::EntryKind;
 use crate::raft::input::Ticket;
 use crate::types::{EntryId, LogIndex, NodeId, Term};
 
-sentences! {
+rules! {
     /// A rule that every simulation must satisfy.
     Rule {
         ElectionSafety: "A term has at most one leader. [Raft §5.2]",

@@ -39,12 +39,13 @@ use std::io::{self, ErrorKind};
 use std::os::fd::BorrowedFd;
 use std::panic::Location;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use self::disk::Disk;
 use self::file_data::FileData;
 use self::names::{Entry, Inode, absolute};
-use super::lock;
 use super::suite::SurvivingWrites;
 use crate::fs::{File, Fs};
 
@@ -76,7 +77,7 @@ impl SimFs {
     }
 
     fn disk(&self) -> MutexGuard<'_, Disk> {
-        lock(&self.disk)
+        self.disk.lock()
     }
 
     /// Locks the disk on behalf of the code under test. Fails if the simulated process has crashed.
@@ -178,12 +179,12 @@ impl SimFs {
     /// post-crash copies.
     #[must_use]
     pub fn sync_sites(&self) -> Vec<SyncSite> {
-        lock(&self.sites).keys().copied().collect()
+        self.sites.lock().keys().copied().collect()
     }
 
     /// Turns later fsyncs at `site` into no-ops that return `Ok`. The setting survives crashes and power failures.
     pub fn suppress_sync(&self, site: SyncSite) {
-        lock(&self.sites).insert(site, true);
+        self.sites.lock().insert(site, true);
     }
 
     /// The bytes of a file. This call does not count as an operation, so no planned fault applies.
@@ -319,7 +320,7 @@ impl Fs for SimFs {
 
     #[track_caller]
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        let suppressed = *lock(&self.sites).entry(Location::caller()).or_default();
+        let suppressed = *self.sites.lock().entry(Location::caller()).or_default();
         let mut disk = self.live_disk()?;
         let directory = absolute(path)?;
         disk.names.find(&directory)?.ok_or(ErrorKind::NotFound)?;
@@ -407,7 +408,7 @@ impl File for SimFile {
 
     #[track_caller]
     fn sync_data(&self) -> io::Result<()> {
-        let suppressed = *lock(&self.fs.sites).entry(Location::caller()).or_default();
+        let suppressed = *self.fs.sites.lock().entry(Location::caller()).or_default();
         let mut disk = self.fs.disk();
         let outcome = disk.faults.begin(OperationKind::SyncData, &self.path)?;
         match outcome {

@@ -10,12 +10,13 @@ mod tests;
 pub use image::{LogImage, Part};
 
 use std::collections::vec_deque::{Iter, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::storage::{LogEvent, LogStore, ReadRequest, Recovered, Sink, StoreError, Write};
 use crate::testing::dice::{draw, draw_below};
 use crate::testing::fuse::Fuse;
-use crate::testing::lock;
 use crate::types::{EntryId, LogIndex, WriteId};
 
 /// A handle to a simulated log. Clones share the log.
@@ -72,25 +73,25 @@ impl SimLog {
     /// Attaches `fuse`, the node's countdown to a simulated power failure. Once it runs out, the log ignores all
     /// requests.
     pub(super) fn share_fuse(&self, fuse: &Fuse) {
-        lock(&self.state).fuse = fuse.clone();
+        self.state.lock().fuse = fuse.clone();
     }
 
     /// The number of writes that are not durable.
     #[must_use]
     pub fn pending_writes(&self) -> usize {
-        lock(&self.state).writes.len()
+        self.state.lock().writes.len()
     }
 
     /// The number of pending reads.
     #[must_use]
     pub fn pending_reads(&self) -> usize {
-        lock(&self.state).reads.len()
+        self.state.lock().reads.len()
     }
 
     /// Makes up to `count` writes durable, oldest first. Emits a single `Durable` event for the newest of
     /// them, and returns that write's id. On a full disk, stops before the first write that needs space.
     pub fn complete_writes(&self, count: usize) -> Option<WriteId> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let needs_space = |write: &Write| {
             Write { id: write.id, hard_state: write.hard_state, ..Write::default() } != *write
         };
@@ -104,7 +105,7 @@ impl SimLog {
     /// Reports an event to the node. For a `Durable` event, first applies the completed writes to the durable
     /// log.
     pub(in crate::testing) fn report(&self, event: LogEvent) {
-        let mut guard = lock(&self.state);
+        let mut guard = self.state.lock();
         let State { writes, durable, sink, .. } = &mut *guard;
         if let LogEvent::Durable(id) = event {
             while let Some(write) = writes.pop_front_if(|write| write.id <= id) {
@@ -118,7 +119,7 @@ impl SimLog {
 
     /// Answers the oldest read. Returns `false` if no read is waiting.
     pub fn answer_read(&self) -> bool {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let Some(request) = state.reads.pop_front() else { return false };
         let answer = state.durable.read(&request);
         drop(state);
@@ -128,7 +129,7 @@ impl SimLog {
 
     /// Removes and returns all waiting reads. The caller must answer these reads.
     pub(in crate::testing) fn take_reads(&self) -> VecDeque<ReadRequest> {
-        std::mem::take(&mut lock(&self.state).reads)
+        std::mem::take(&mut self.state.lock().reads)
     }
 
     /// Completes all writes, and then answers all reads.
@@ -139,7 +140,7 @@ impl SimLog {
 
     /// Injects a disk failure. The log reports the failure once and continues to serve reads.
     pub fn fail(&self, reason: StoreError) {
-        let was_poisoned = std::mem::replace(&mut lock(&self.state).poisoned, true);
+        let was_poisoned = std::mem::replace(&mut self.state.lock().poisoned, true);
         if !was_poisoned {
             self.report(LogEvent::Failed(reason));
         }
@@ -147,7 +148,7 @@ impl SimLog {
 
     /// Sets whether the disk is full. The log reports each change.
     pub fn set_full(&self, full: bool) {
-        let was_full = std::mem::replace(&mut lock(&self.state).full, full);
+        let was_full = std::mem::replace(&mut self.state.lock().full, full);
         if was_full != full {
             self.report(LogEvent::Full(full));
         }
@@ -156,13 +157,13 @@ impl SimLog {
     /// Whether the disk is full.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        lock(&self.state).full
+        self.state.lock().full
     }
 
     /// Crashes the store and returns the surviving log. The store is unusable afterwards.
     #[must_use]
     pub fn crash(&self, survivors: Survivors) -> LogImage {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.poisoned = true;
         state.reads.clear();
         let mut image = state.durable.clone();
@@ -180,7 +181,7 @@ impl SimLog {
     ///
     /// The store is unusable afterwards.
     pub(in crate::testing) fn crash_to_match(&self, found: &Recovered, snapshot_last: EntryId) -> LogImage {
-        let writes = lock(&self.state).writes.clone();
+        let writes = self.state.lock().writes.clone();
         let durable = self.crash(Survivors::default());
         let recovered = durable.crash_outcomes(&writes).find_map(|mut log| {
             log.start_after(snapshot_last);
@@ -191,38 +192,38 @@ impl SimLog {
 
     /// Calls `f` with the pending writes whose id is greater than `after`, oldest first.
     pub(super) fn with_writes_after<T>(&self, after: WriteId, f: impl FnOnce(Iter<'_, Write>) -> T) -> T {
-        let writes = &lock(&self.state).writes;
+        let writes = &self.state.lock().writes;
         f(writes.range(writes.partition_point(|write| write.id <= after)..))
     }
 
     /// Calls `f` with the durable log.
     pub fn with_durable<T>(&self, f: impl FnOnce(&LogImage) -> T) -> T {
-        f(&lock(&self.state).durable)
+        f(&self.state.lock().durable)
     }
 
     /// Corrupts a durable entry. See [`LogImage::damage`].
     pub fn damage(&self, index: LogIndex) -> bool {
-        lock(&self.state).durable.damage(index)
+        self.state.lock().durable.damage(index)
     }
 }
 
 impl LogStore for SimLog {
     fn submit(&mut self, write: Write) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.fuse.try_consume() && !state.poisoned {
             state.writes.push_back(write);
         }
     }
 
     fn read(&mut self, request: ReadRequest) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.fuse.try_consume() {
             state.reads.push_back(request);
         }
     }
 
     fn compact(&mut self, through: LogIndex) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.fuse.try_consume() {
             state.durable.compact(through);
         }

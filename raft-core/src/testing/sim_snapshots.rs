@@ -13,16 +13,16 @@ pub use image::{SnapshotFile, SnapshotImage};
 
 use std::collections::VecDeque;
 use std::io::{self, Cursor, ErrorKind, Read};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use crate::snapshot::{
     ChunkSet, ChunkSink, ChunkSource, SnapshotInfo, SnapshotMeta, SnapshotOffer, SnapshotView,
 };
 use crate::storage::{Sink, SnapshotEvent, SnapshotStore, StoreError};
 use crate::testing::fuse::Fuse;
-use crate::testing::lock;
 use crate::types::EntryId;
 
 /// A handle to a simulated snapshot store. Clones share the store.
@@ -97,18 +97,18 @@ impl SimSnapshots {
     /// Attaches `fuse`, the node's countdown to a simulated power failure. Once it runs out, the store ignores new
     /// jobs.
     pub(super) fn share_fuse(&self, fuse: &Fuse) {
-        lock(&self.state).fuse = fuse.clone();
+        self.state.lock().fuse = fuse.clone();
     }
 
     /// The number of waiting jobs.
     #[must_use]
     pub fn pending(&self) -> usize {
-        lock(&self.state).jobs.len()
+        self.state.lock().jobs.len()
     }
 
     /// Completes the oldest job. Returns `false` if no job is waiting.
     pub fn complete_next(&self) -> bool {
-        self.run_next_with(|job| job.execute(&mut lock(&self.state)))
+        self.run_next_with(|job| job.execute(&mut self.state.lock()))
     }
 
     /// Makes the oldest job fail. Returns `false` if no job is waiting.
@@ -121,8 +121,8 @@ impl SimSnapshots {
 
     /// Dequeues the oldest job and runs it with `work`. Returns `false` if the queue is empty.
     pub(in crate::testing) fn run_next_with(&self, work: impl FnOnce(Job) -> SnapshotEvent) -> bool {
-        let Some(job) = lock(&self.state).jobs.pop_front() else { return false };
-        let sink = lock(&self.state).sink.clone();
+        let Some(job) = self.state.lock().jobs.pop_front() else { return false };
+        let sink = self.state.lock().sink.clone();
         sink(work(job));
         true
     }
@@ -136,7 +136,7 @@ impl SimSnapshots {
     /// effect before the crash. The store does not work afterwards.
     #[must_use]
     pub fn crash(&self, completes: bool) -> SnapshotImage {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if let Some(job) = state.jobs.pop_front().filter(|_| completes) {
             // The job changes the image, but the crashed node never gets its event.
             drop(job.execute(&mut state));
@@ -150,18 +150,18 @@ impl SimSnapshots {
 
     /// Calls `f` with the published snapshots.
     pub fn with_image<T>(&self, f: impl FnOnce(&mut SnapshotImage) -> T) -> T {
-        f(&mut lock(&self.state).image)
+        f(&mut self.state.lock().image)
     }
 
     fn submit(&self, job: Job) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.fuse.try_consume() {
             state.jobs.push_back(job);
         }
     }
 
     fn latest_file(&self) -> Option<SnapshotFile> {
-        lock(&self.state).image.latest().cloned()
+        self.state.lock().image.latest().cloned()
     }
 }
 
@@ -219,7 +219,7 @@ impl SimSink {
     /// Calls `work` with the received part of this snapshot. Fails before the first call of
     /// [`ChunkSink::have`], or if the store has begun to receive another snapshot.
     fn with_received<T>(&self, work: impl FnOnce(&mut Received) -> io::Result<T>) -> io::Result<T> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let received = state.received.as_mut().filter(|received| received.info == self.info);
         work(received.ok_or(ErrorKind::NotFound)?)
     }
@@ -227,7 +227,7 @@ impl SimSink {
 
 impl ChunkSink for SimSink {
     fn have(&mut self) -> io::Result<ChunkSet> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.fuse.is_exhausted() {
             return Err(ErrorKind::BrokenPipe.into());
         }

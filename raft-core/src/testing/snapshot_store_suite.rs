@@ -13,9 +13,6 @@ mod session;
 use super::suite::{Crash, Passed, SuiteFailure};
 use crate::storage::{SnapshotEvent, SnapshotStore, StoreError};
 
-#[doc(hidden)]
-pub type SnapshotFailure = SuiteFailure<SnapshotSentence>;
-
 /// Runs the store under test on a storage medium, such as a simulated disk. The suite creates a new harness
 /// with an empty medium for each check.
 ///
@@ -69,9 +66,9 @@ pub trait SnapshotHarness {
     }
 }
 
-sentences! {
+rules! {
     /// A requirement of the [`SnapshotStore`] contract.
-    SnapshotSentence {
+    SnapshotRule {
         Reported: "each `create` or `publish` call produces exactly one Created, Published or Failed event, in call \
              order",
         Served: "`latest`, `source` and `reader` return the newest published snapshot as it was written",
@@ -89,7 +86,7 @@ sentences! {
     }
 }
 
-type CheckResult<T = ()> = Result<T, SuiteFailure<SnapshotSentence>>;
+type CheckResult<T = ()> = Result<T, SuiteFailure<SnapshotRule>>;
 
 /// Runs the whole suite. `new_harness` creates a harness with an empty medium.
 ///
@@ -100,7 +97,7 @@ type CheckResult<T = ()> = Result<T, SuiteFailure<SnapshotSentence>>;
 /// If the store uses chunks that are too large for the suite.
 pub fn check_snapshot_store<H: SnapshotHarness>(
     mut new_harness: impl FnMut() -> H,
-) -> CheckResult<Passed<SnapshotSentence>> {
+) -> CheckResult<Passed<SnapshotRule>> {
     creating::check(&mut new_harness)?;
     let mut leader = session::Session::open("creating a snapshot to send", new_harness())?;
     leader.create(30)?;

@@ -13,14 +13,11 @@ use crate::block::{Block, BlockBuilder, EntryKind};
 use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, Term};
 
-#[doc(hidden)]
-pub type MachineFailure = SuiteFailure<MachineSentence>;
-
 const ENTRIES: u64 = 240;
 
-sentences! {
+rules! {
     /// A requirement of the [`StateMachine`] contract.
-    MachineSentence {
+    MachineRule {
         OneReply: "`apply` appends exactly one reply per entry, whatever its kind",
         Deterministic: "state and replies are a function of the entries alone",
         BatchesDoNotMatter: "state and replies do not depend on how entries are split into blocks and batches",
@@ -31,7 +28,7 @@ sentences! {
     }
 }
 
-type CheckResult<T = ()> = Result<T, SuiteFailure<MachineSentence>>;
+type CheckResult<T = ()> = Result<T, SuiteFailure<MachineRule>>;
 
 /// Runs the whole suite. `new_machine` creates a machine in its initial state, and `command` creates the payload for the entry
 /// at a given index. The commands should produce a variety of state changes and replies.
@@ -84,14 +81,14 @@ where
             let batch = batch(&self.log, next, last);
             machine.apply(&batch, &mut replies).map_err(|error| {
                 let found = format!("applying entries {next} to {last} failed: {error}");
-                check.failure(MachineSentence::NoError, found)
+                check.failure(MachineRule::NoError, found)
             })?;
             let expected = last + 1 - from;
             let found = format!(
                 "applying entries {from} to {last} produced {} replies instead of {expected}",
                 replies.len()
             );
-            check.require(replies.len() as u64 == expected, MachineSentence::OneReply, found)?;
+            check.require(replies.len() as u64 == expected, MachineRule::OneReply, found)?;
             next = last + 1;
         }
         Ok(replies)
@@ -109,7 +106,7 @@ where
         // Create an extra state machine first, to expose state that is shared between instances.
         drop((self.new_machine)());
         let again = self.apply_all(&check, |_| 1)?;
-        compare(MachineSentence::Deterministic, &check, baseline, &again)
+        compare(MachineRule::Deterministic, &check, baseline, &again)
     }
 
     fn check_batching(&mut self, baseline: &Run<M>) -> CheckResult {
@@ -117,7 +114,7 @@ where
             let check = Check(format!("applying entries with batch size pattern {shape}"));
             let size = |first: u64| if shape == 0 { ENTRIES } else { 1 + draw_below(shape, 8, first, 40) };
             let other = self.apply_all(&check, size)?;
-            compare(MachineSentence::BatchesDoNotMatter, &check, baseline, &other)?;
+            compare(MachineRule::BatchesDoNotMatter, &check, baseline, &other)?;
         }
         Ok(())
     }
@@ -135,11 +132,11 @@ where
                 let mut later = Vec::new();
                 let is_written = view.write_to(&mut later).is_ok();
                 let found = "the frozen copy changed after later entries were applied";
-                check.require(is_written && later == expected, MachineSentence::Frozen, found)?;
+                check.require(is_written && later == expected, MachineRule::Frozen, found)?;
             }
             let is_same = snapshot_bytes(&check, &machine)? == baseline.state;
             let found = "holding a frozen copy changed the result of applying the log";
-            check.require(is_same, MachineSentence::Frozen, found)?;
+            check.require(is_same, MachineRule::Frozen, found)?;
         }
         Ok(())
     }
@@ -162,10 +159,10 @@ where
                 restore(&check, &mut machine, &snapshot)?;
                 let is_same = snapshot_bytes(&check, &machine)? == snapshot;
                 let found = "a snapshot of the restored state differs from the original";
-                check.require(is_same, MachineSentence::Restored, found)?;
+                check.require(is_same, MachineRule::Restored, found)?;
                 let replies = self.apply(&check, &mut machine, (at + 1, ENTRIES), |first| 1 + first % 9)?;
                 let rest = Run { replies, state: snapshot_bytes(&check, &machine)? };
-                compare(MachineSentence::GoesOn, &check, baseline, &rest)?;
+                compare(MachineRule::GoesOn, &check, baseline, &rest)?;
             }
         }
         Ok(())
@@ -174,7 +171,7 @@ where
 
 /// Compares the final states and replies of two runs. `baseline` covers the entire log, while `run` may cover only a suffix,
 /// in which case only the replies for that suffix are compared.
-fn compare<M>(requirement: MachineSentence, check: &Check, baseline: &Run<M>, run: &Run<M>) -> CheckResult
+fn compare<M>(requirement: MachineRule, check: &Check, baseline: &Run<M>, run: &Run<M>) -> CheckResult
 where
     M: StateMachine<Reply: fmt::Debug + PartialEq>,
 {
@@ -190,7 +187,7 @@ where
 fn snapshot_bytes(check: &Check, machine: &impl StateMachine) -> CheckResult<Vec<u8>> {
     let mut bytes = Vec::new();
     machine.freeze().write_to(&mut bytes).map_err(|error| {
-        check.failure(MachineSentence::NoError, format!("writing the state to memory failed: {error}"))
+        check.failure(MachineRule::NoError, format!("writing the state to memory failed: {error}"))
     })?;
     Ok(bytes)
 }
@@ -199,7 +196,7 @@ fn snapshot_bytes(check: &Check, machine: &impl StateMachine) -> CheckResult<Vec
 fn restore(check: &Check, machine: &mut impl StateMachine, snapshot: &[u8]) -> CheckResult {
     machine.restore(&mut ShortReader(snapshot)).map_err(|error| {
         check.failure(
-            MachineSentence::NoError,
+            MachineRule::NoError,
             format!("`restore` rejected a snapshot that the state machine itself wrote: {error}"),
         )
     })

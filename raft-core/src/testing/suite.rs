@@ -9,9 +9,6 @@ use crate::membership::configuration::{Configuration, Member, MemberRole};
 use crate::snapshot::SnapshotMeta;
 use crate::types::{EntryId, LogIndex, NodeId};
 
-#[doc(hidden)]
-pub use SurvivingWrites as Leaves;
-
 /// When the process crashes during a check, and which writes survive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Crash {
@@ -108,10 +105,10 @@ impl fmt::Display for Crash {
 
 /// A contract violation found by a suite.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{check}: the contract says \"{sentence}\", but {found}")]
+#[error("{check}: the contract says \"{rule}\", but {found}")]
 pub struct SuiteFailure<S> {
     /// The requirement of the contract that the implementation breaks.
-    pub sentence: S,
+    pub rule: S,
     /// The name of the failed check.
     pub check: String,
     /// What was found, and what was expected.
@@ -122,17 +119,17 @@ pub struct SuiteFailure<S> {
 pub(super) struct Check(pub(super) String);
 
 impl Check {
-    pub(super) fn failure<S>(&self, sentence: S, found: impl Into<String>) -> SuiteFailure<S> {
-        SuiteFailure { sentence, check: self.0.clone(), found: found.into() }
+    pub(super) fn failure<S>(&self, rule: S, found: impl Into<String>) -> SuiteFailure<S> {
+        SuiteFailure { rule, check: self.0.clone(), found: found.into() }
     }
 
     pub(super) fn require<S>(
         &self,
         holds: bool,
-        sentence: S,
+        rule: S,
         found: impl Into<String>,
     ) -> Result<(), SuiteFailure<S>> {
-        if holds { Ok(()) } else { Err(self.failure(sentence, found)) }
+        if holds { Ok(()) } else { Err(self.failure(rule, found)) }
     }
 }
 

@@ -17,9 +17,6 @@ use crate::transport::{SendError, Transport, TransportEvent};
 use crate::types::{ClusterId, EntryId, LogIndex, NodeId, Term};
 use crate::{BlockBuilder, EntryKind};
 
-#[doc(hidden)]
-pub type TransportFailure = SuiteFailure<TransportSentence>;
-
 /// The network under test. The suite creates a new harness, initially without nodes, for each check.
 pub trait TransportHarness {
     /// The transport under test.
@@ -46,9 +43,9 @@ pub trait TransportHarness {
     fn set_link(&mut self, one: u64, other: u64, whole: bool);
 }
 
-sentences! {
+rules! {
     /// A requirement of the [`Transport`] contract.
-    TransportSentence {
+    TransportRule {
         Unaltered: "a message is never altered",
         Sender: "each message is delivered with the id of its sender",
         OtherCluster: "a message is never delivered from another cluster",
@@ -68,7 +65,7 @@ sentences! {
     }
 }
 
-type CheckResult<T = ()> = Result<T, SuiteFailure<TransportSentence>>;
+type CheckResult<T = ()> = Result<T, SuiteFailure<TransportRule>>;
 
 /// Runs the whole suite. `new_harness` creates a harness with an empty network.
 ///
@@ -129,7 +126,7 @@ impl<H: TransportHarness> Session<H> {
     fn must_send(&mut self, from: u64, to: u64, message: Message) -> CheckResult {
         self.send(from, to, message).map_err(|error| {
             let found = format!("node {from} cannot send to node {to} over an idle connection: {error}");
-            self.check.failure(TransportSentence::Arrives, found)
+            self.check.failure(TransportRule::Arrives, found)
         })
     }
 
@@ -145,7 +142,7 @@ impl<H: TransportHarness> Session<H> {
         self.must_send(from, to, heartbeat(number))?;
         let got = messages(&self.run_and_take_events(to));
         let found = format!("node {to} got {got:?}, but not heartbeat {number} from node {from}");
-        self.check.require(got.contains(&(from, heartbeat(number))), TransportSentence::Arrives, found)
+        self.check.require(got.contains(&(from, heartbeat(number))), TransportRule::Arrives, found)
     }
 
     /// Runs the network. Returns the events of node `number` since the last call.

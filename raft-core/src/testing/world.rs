@@ -40,9 +40,6 @@ use network::Network;
 use plan::DiskPlan;
 use queue::{Event, Job, Queue};
 
-#[doc(hidden)]
-pub use recording::RecordedRun as Recorded;
-
 /// The result of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Report {

@@ -153,7 +153,7 @@ fn extra_entries_are_kept_only_after_the_older_snapshot_and_while_there_is_space
     cluster.snapshot();
     assert_eq!(cluster.base(), older);
     let now = cluster.net.node(1).now;
-    cluster.net.node(1).driver.set_low_on_room(now, true);
+    cluster.net.node(1).driver.set_low_disk_space(now, true);
     assert_eq!(cluster.base(), older + MANY_ENTRIES as u64);
 }
 

@@ -1,6 +1,8 @@
 //! Tests nodes whose log entries become corrupt after they were acknowledged. Such an unreadable entry is a "hole".
 //! Invariant (no-ack-over-hole): a node acknowledges only the entries before its first hole.
 
+use std::assert_matches;
+
 use raft_core::message::{AppendEntriesResponse, AppendOutcome};
 use raft_core::snapshot::SnapshotMeta;
 use raft_core::storage::{Recovered, VoteFloor};
@@ -61,7 +63,7 @@ fn a_node_with_a_damaged_entry_votes_but_does_not_campaign() {
     let mut node = node_with_hole(&[1, 1, 1, 1], 2);
     node.times_out();
     assert_eq!(node.role(), RoleName::Follower);
-    assert!(matches!(node.sent()[..], [(2, Message::Repair(_)), (3, Message::Repair(_))]));
+    assert_matches!(node.sent()[..], [(2, Message::Repair(_)), (3, Message::Repair(_))]);
     node.receives(2, heartbeat(2, 0));
     node.receives(2, timeout_now(2));
     assert_eq!((node.role(), node.term()), (RoleName::Follower, 2));
@@ -286,7 +288,7 @@ fn a_damaged_configuration_takes_effect_when_it_is_repaired() {
     assert_eq!(node.voters(), [1, 2, 3]);
     node.times_out();
     assert_eq!(node.role(), RoleName::Follower, "a node does not campaign with outdated members");
-    assert!(matches!(node.sent()[..], [(2, Message::Repair(_)), (3, Message::Repair(_))]));
+    assert_matches!(node.sent()[..], [(2, Message::Repair(_)), (3, Message::Repair(_))]);
     let mut node = node.following_2_in_term(2);
     node.receives(2, append_blocks(2, entry(1, 1), vec![grown], 2));
     assert_eq!((node.voters(), node.commit()), (vec![1, 2, 3, 4, 5], 2));
@@ -433,7 +435,7 @@ fn a_node_that_has_lost_its_term_does_not_start() {
     let (_, recovered) = SimLog::open(Disk::with_log(&voters(1..=3), &[1, 1]).log, Arc::new(|_| {}));
     let lost = Recovered { floor: VoteFloor::Entry(entry(7, 9)), ..recovered };
     let refused = Raft::new(id(1), options(), 1, Time::ZERO, lost, SnapshotMeta::NONE);
-    assert!(matches!(refused, Err(StartError::TermLost { .. })), "{refused:?}");
+    assert_matches!(refused, Err(StartError::TermLost { .. }));
 }
 
 /// Creates a network in which only node 1, the leader, has all committed entries. One of these entries is
@@ -505,7 +507,7 @@ fn a_leader_whose_uncommitted_entries_are_damaged_stays_while_its_vote_is_needed
     assert_eq!(net.node(1).raft.status().first_hole, Some(LogIndex(4)));
     let read = net.node(1).is_asked_to_read();
     net.deliver();
-    assert!(matches!(net.node(1).outcome(read), Some(Ok(_))));
+    assert_matches!(net.node(1).outcome(read), Some(Ok(_)));
 }
 
 /// Committed entries of the leader are damaged. Node 3 has these entries, but its acknowledgements were lost,

@@ -1,5 +1,7 @@
 //! Tests [`Driver`](raft_core::Driver) with simulated stores: the outcomes of proposals and reads.
 
+use std::assert_matches;
+
 use raft_core::StartError;
 use raft_core::driver::Event;
 use raft_core::error::{ProposeError, ReadError};
@@ -98,7 +100,7 @@ fn proposals_beyond_the_limit_are_refused_as_busy() {
     cluster.node(1).settles();
     for ticket in refused {
         let outcome = cluster.node(1).outcome(ticket);
-        assert!(matches!(outcome, Some(Err(ProposeError::Busy { limit: 1_000, .. }))), "{outcome:?}");
+        assert_matches!(outcome, Some(Err(ProposeError::Busy { limit: 1_000, .. })));
     }
     cluster.deliver();
     assert_eq!(cluster.node(1).outcome(admitted), Some(Ok(1)));
@@ -144,7 +146,7 @@ fn an_overwritten_proposal_fails_even_if_the_new_log_is_shorter() {
     cluster.heartbeats(2, 2);
     assert_eq!(cluster.node(1).driver.raft().last_entry(), entry(3, 3));
     for ticket in lost {
-        assert!(matches!(cluster.node(1).outcome(ticket), Some(Err(ProposeError::NotApplied { .. }))));
+        assert_matches!(cluster.node(1).outcome(ticket), Some(Err(ProposeError::NotApplied { .. })));
     }
 }
 
@@ -192,8 +194,9 @@ fn a_proposal_that_a_snapshot_covers_has_an_unknown_outcome() {
     assert_eq!(cluster.node(1).outcome(ticket), Some(Err(ProposeError::Unknown)));
     assert_eq!(cluster.node(1).commands(), ["a", "b", "c"]);
     let last = cluster.node(1).outcome(later[7]);
-    assert!(
-        matches!(last, Some(Err(ProposeError::NotApplied { .. }))),
+    assert_matches!(
+        last,
+        Some(Err(ProposeError::NotApplied { .. })),
         "the proposal ends before later entries arrive: {last:?}"
     );
     let next = cluster.node(2).proposes("d");
@@ -264,7 +267,7 @@ fn creating_a_cluster_ends_when_the_configuration_is_applied() {
     assert_eq!(configuration.as_deref(), Some(&initial), "the transport needs the addresses of the members");
     let again = node.bootstraps(initial);
     node.settles();
-    assert!(matches!(node.outcome(again), Some(Err(ProposeError::AlreadyInitialized { .. }))));
+    assert_matches!(node.outcome(again), Some(Err(ProposeError::AlreadyInitialized { .. })));
 }
 
 /// If a proposal and the creation of a cluster arrive in one batch, each caller gets its own outcome.
@@ -364,11 +367,11 @@ fn invalid_options_are_refused() {
         let log = Disk::with_log(&voters([1]), &[1]).log;
         DriverNode::try_start(1, &settings, log, SnapshotImage::default()).err()
     });
-    assert!(matches!(
+    assert_matches!(
         refused[0],
         Some(StartError::Options(OptionsError::Zero { option: "max_message_bytes" }))
-    ));
-    assert!(matches!(refused[1], Some(StartError::Options(OptionsError::Heartbeat { .. }))));
+    );
+    assert_matches!(refused[1], Some(StartError::Options(OptionsError::Heartbeat { .. })));
 }
 
 // The following tests check messages that the transport cannot deliver.

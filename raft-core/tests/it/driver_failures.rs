@@ -1,5 +1,6 @@
 //! Tests the failures that stop a [`Driver`](raft_core::Driver).
 
+use std::assert_matches;
 use std::io;
 use std::sync::Arc;
 
@@ -101,5 +102,5 @@ fn a_halt_of_the_core_stops_the_driver() {
     let node = cluster.node(2);
     receive(node, 3, append(9, entry(8, 2), &[9], 9));
     node.settles();
-    assert!(matches!(node.driver.halt(), Some(Halt::CommittedEntryContradicted { .. })));
+    assert_matches!(node.driver.halt(), Some(Halt::CommittedEntryContradicted { .. }));
 }

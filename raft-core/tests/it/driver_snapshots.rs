@@ -390,7 +390,7 @@ fn a_failed_snapshot_is_retried_with_backoff_unless_the_disk_is_low_on_space() {
     node.driver.trigger_snapshot();
     let mut attempts = Vec::new();
     for second in 0..200 {
-        node.driver.set_low_on_room(node.now, (30..100).contains(&second));
+        node.driver.set_low_disk_space(node.now, (30..100).contains(&second));
         node.settles();
         if node.snapshots.fail_next(Arc::new(io::Error::other("database is locked"))) {
             attempts.push(second);

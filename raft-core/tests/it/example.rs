@@ -5,8 +5,9 @@ use std::{env, fs};
 
 fn run_example(name: &str, arguments: &[&str]) -> String {
     // `cargo test` builds the examples too, unless an option such as `--test` selects a single target.
-    let example = env::current_exe().unwrap().parent().unwrap().with_file_name("examples").join(name);
-    assert!(example.is_file(), "build it first: cargo test -p raft-core --no-run");
+    let test = env::current_exe().unwrap();
+    let example = test.ancestors().map(|dir| dir.join("examples").join(name)).find(|path| path.is_file());
+    let example = example.expect("build it first: cargo test -p raft-core --no-run");
     let result = Command::new(example).args(arguments).output().unwrap();
     let output = String::from_utf8_lossy(&result.stdout);
     assert!(result.status.success(), "{output}{}", String::from_utf8_lossy(&result.stderr));

@@ -1,10 +1,11 @@
 //! Tests slow networks: the leader resends nothing that may be in transit, and spends no needless round trip.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use raft_core::configuration::MemberRole;
 use raft_core::message::{AppendEntries, Committed, ReadIndex, ReadProof};
-use raft_core::{Input, LogIndex, Message, Term};
+use raft_core::{Input, LogIndex, Message, Term, Time};
 
 use crate::paper_5_3_flow_control::leader;
 use crate::support::{
@@ -128,11 +129,56 @@ fn a_read_does_not_wait_for_the_end_of_a_slow_round() {
     assert_eq!(node.sent_to(2).len(), 1);
     node.time_passes(HEARTBEAT / 20);
     node.step(Input::Tick);
-    assert!(matches!(node.sent_to(2)[..], [Message::Heartbeat(heartbeat)] if heartbeat.read_seq == 2));
+    assert_matches!(node.sent_to(2)[..], [Message::Heartbeat(heartbeat)] if heartbeat.read_seq == 2);
     node.receives(2, heartbeat_response(2, 1));
     assert_eq!((node.outcome(first), node.outcome(second)), (Some(Ok(LogIndex(2))), None));
     node.receives(2, heartbeat_response(2, 2));
     assert_eq!(node.outcome(second), Some(Ok(LogIndex(2))));
+}
+
+/// Answers the heartbeat `read_seq` after `micros` on the network.
+fn answers_after(node: &mut Peer, from: u64, read_seq: u64, micros: u64) {
+    let Message::HeartbeatResponse(mut response) = heartbeat_response(2, read_seq) else { unreachable!() };
+    response.answers = Time::ZERO + (node.now.saturating_since(Time::ZERO) - Duration::from_micros(micros));
+    node.receives(from, Message::HeartbeatResponse(response));
+}
+
+fn heartbeat_receivers(node: &mut Peer) -> Vec<u64> {
+    let is_heartbeat = |(_, message): &(u64, Message)| matches!(message, Message::Heartbeat(_));
+    node.sent().into_iter().filter(is_heartbeat).map(|(to, _)| to).collect()
+}
+
+#[test]
+fn a_single_read_asks_only_the_nearest_quorum_unless_that_is_far() {
+    for (round_trips, asked) in [([300, 200], &[3][..]), ([200, 90_000], &[2]), ([80_000, 90_000], &[2, 3])] {
+        let mut node = leader(options());
+        answers_after(&mut node, 2, 0, round_trips[0]);
+        answers_after(&mut node, 3, 0, round_trips[1]);
+        node.sent();
+        let read = node.is_asked_to_read();
+        assert_eq!((&heartbeat_receivers(&mut node)[..], node.outcome(read)), (asked, None));
+        answers_after(&mut node, asked[0], 1, 200);
+        assert_eq!(node.outcome(read), Some(Ok(LogIndex(2))));
+    }
+}
+
+#[test]
+fn a_silent_nearest_peer_delays_only_one_read() {
+    let mut node = leader(options());
+    // The heartbeats announce the commit index, which has a timer of its own.
+    node.heartbeats();
+    answers_after(&mut node, 2, 0, 200);
+    answers_after(&mut node, 3, 0, 900);
+    node.sent();
+    let read = node.is_asked_to_read();
+    assert_eq!(heartbeat_receivers(&mut node), [2]);
+    let began = node.now;
+    node.timer_fires();
+    assert_eq!((heartbeat_receivers(&mut node), node.now), (vec![2, 3], began + HEARTBEAT / 20));
+    answers_after(&mut node, 3, 2, 900);
+    assert_eq!(node.outcome(read), Some(Ok(LogIndex(2))));
+    node.is_asked_to_read();
+    assert_eq!(heartbeat_receivers(&mut node), [3]);
 }
 
 const COMMITTED: Message = Message::Committed(Committed { term: Term(2), leader_commit: LogIndex(3) });

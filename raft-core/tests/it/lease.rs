@@ -2,6 +2,7 @@
 //! contacting a quorum `[Ongaro §6.4.1]`. A follower asks its leader for a read index, and then serves the
 //! read itself.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use raft_core::configuration::{MemberChange, MemberRole};
@@ -244,7 +245,7 @@ fn followers_serve_reads_before_and_after_a_transfer() {
     for leader in [2, 3] {
         let read = net.node(leader).is_asked_to_read();
         net.deliver();
-        assert!(matches!(net.node(leader).outcome(read), Some(Ok(_))));
+        assert_matches!(net.node(leader).outcome(read), Some(Ok(_)));
         let previous = net.node(2).leader().expect("the cluster has a leader");
         let target = net.node(previous).transfers_to(Some(leader));
         assert_eq!(target, Ok(id(leader)));
@@ -371,7 +372,7 @@ fn a_lease_does_not_rely_on_removed_voters() {
     assert_eq!(node.outcome(read), None, "node 2 is no longer a voter");
     ack_heartbeat(&mut node, 3, now);
     let read = node.is_asked_to_read_by(ReadProof::Lease);
-    assert!(matches!(node.outcome(read), Some(Ok(_))));
+    assert_matches!(node.outcome(read), Some(Ok(_)));
 }
 
 /// A lease stays valid when a voter restarts. The restarted voter refuses other candidates for an election
@@ -388,7 +389,7 @@ fn a_lease_stays_valid_when_a_voter_restarts() {
     net.deliver();
     assert_eq!(net.node(3).role(), RoleName::PreCandidate, "node 2 refuses its vote");
     let read = net.node(1).is_asked_to_read_by(ReadProof::Lease);
-    assert!(matches!(net.node(1).outcome(read), Some(Ok(_))));
+    assert_matches!(net.node(1).outcome(read), Some(Ok(_)));
     net.time_passes(ELECTION_TIMEOUT);
     let late = net.node(1).is_asked_to_read_by(ReadProof::Lease);
     assert_eq!(net.node(1).outcome(late), None);
@@ -446,7 +447,7 @@ fn the_last_voter_waits_for_the_lease_of_the_old_leader_after_a_restart() {
     net.node(1).ticks();
     assert_eq!(net.node(1).role(), RoleName::Follower);
     let read = net.node(2).is_asked_to_read_by(ReadProof::Lease);
-    assert!(matches!(net.node(2).outcome(read), Some(Ok(_))));
+    assert_matches!(net.node(2).outcome(read), Some(Ok(_)));
     net.time_passes(2 * ELECTION_TIMEOUT);
     net.node(1).times_out();
     assert_eq!(net.node(1).role(), RoleName::Leader);

@@ -10,7 +10,7 @@ use broken::{BrokenHarness, Bug};
 use raft_core::Block;
 use raft_core::snapshot::SnapshotMeta;
 use raft_core::storage::{LogEvent, Recovered, Sink, StoreError};
-use raft_core::testing::log_store_suite::{LogHarness, LogSentence, check_log_store};
+use raft_core::testing::log_store_suite::{LogHarness, LogRule, check_log_store};
 use raft_core::testing::sim_fs::PowerLoss;
 use raft_core::testing::sim_log::{LogImage, SimLog, Survivors};
 use raft_core::testing::suite::{Crash, SurvivingWrites};
@@ -103,112 +103,112 @@ fn the_simulated_log_passes_the_suite() {
 }
 
 #[track_caller]
-fn assert_rejected(bug: Bug, violated_rule: LogSentence) {
+fn assert_rejected(bug: Bug, violated_rule: LogRule) {
     let failure = check_log_store(|| BrokenHarness::new(bug)).unwrap_err();
-    assert_eq!(failure.sentence, violated_rule, "{failure}");
+    assert_eq!(failure.rule, violated_rule, "{failure}");
 }
 
 #[test]
 fn a_store_that_reports_durable_too_early_is_rejected() {
-    assert_rejected(Bug::ReportsTooEarly, LogSentence::Durable);
+    assert_rejected(Bug::ReportsTooEarly, LogRule::Durable);
 }
 
 #[test]
 fn a_store_that_reports_out_of_order_is_rejected() {
-    assert_rejected(Bug::ReportsOutOfOrder, LogSentence::Cumulative);
+    assert_rejected(Bug::ReportsOutOfOrder, LogRule::Cumulative);
 }
 
 #[test]
 fn a_store_that_never_reports_the_last_write_is_rejected() {
-    assert_rejected(Bug::ForgetsToReport, LogSentence::Cumulative);
+    assert_rejected(Bug::ForgetsToReport, LogRule::Cumulative);
 }
 
 #[test]
 fn a_store_that_ignores_a_truncation_is_rejected() {
-    assert_rejected(Bug::IgnoresTruncation, LogSentence::Recovered);
+    assert_rejected(Bug::IgnoresTruncation, LogRule::Recovered);
 }
 
 #[test]
 fn a_store_that_ignores_a_reset_is_rejected() {
-    assert_rejected(Bug::IgnoresReset, LogSentence::Compacted);
+    assert_rejected(Bug::IgnoresReset, LogRule::Compacted);
 }
 
 #[test]
 fn a_store_that_recovers_an_old_vote_is_rejected() {
-    assert_rejected(Bug::RecoversOldVote, LogSentence::Recovered);
+    assert_rejected(Bug::RecoversOldVote, LogRule::Recovered);
 }
 
 #[test]
 fn a_store_that_loses_the_last_vote_in_a_crash_is_rejected() {
-    assert_rejected(Bug::LosesVoteInCrash, LogSentence::Durable);
+    assert_rejected(Bug::LosesVoteInCrash, LogRule::Durable);
 }
 
 #[test]
 fn a_store_that_writes_entries_before_their_vote_is_rejected() {
-    assert_rejected(Bug::WritesEntriesBeforeVote, LogSentence::HardStateFirst);
+    assert_rejected(Bug::WritesEntriesBeforeVote, LogRule::HardStateFirst);
 }
 
 #[test]
 fn a_store_that_keeps_a_write_but_loses_an_earlier_one_is_rejected() {
-    assert_rejected(Bug::SkipsAWriteInCrash, LogSentence::Prefix);
+    assert_rejected(Bug::SkipsAWriteInCrash, LogRule::Prefix);
 }
 
 #[test]
 fn a_store_that_continues_after_a_failed_sync_is_rejected() {
-    assert_rejected(Bug::ContinuesAfterFailure, LogSentence::Poisoned);
+    assert_rejected(Bug::ContinuesAfterFailure, LogRule::Poisoned);
 }
 
 #[test]
 fn a_store_that_reads_more_than_the_requested_range_is_rejected() {
-    assert_rejected(Bug::ReadsTooMuch, LogSentence::Reads);
+    assert_rejected(Bug::ReadsTooMuch, LogRule::Reads);
 }
 
 #[test]
 fn a_store_that_ignores_the_byte_limit_is_rejected() {
-    assert_rejected(Bug::IgnoresMaxBytes, LogSentence::MaxBytes);
+    assert_rejected(Bug::IgnoresMaxBytes, LogRule::MaxBytes);
 }
 
 #[test]
 fn a_store_that_serves_corrupt_payloads_is_rejected() {
-    assert_rejected(Bug::IgnoresChecksums, LogSentence::Verified);
+    assert_rejected(Bug::IgnoresChecksums, LogRule::Verified);
 }
 
 #[test]
 fn a_store_that_compacts_one_entry_too_many_is_rejected() {
-    assert_rejected(Bug::CompactsTooMuch, LogSentence::Compaction);
+    assert_rejected(Bug::CompactsTooMuch, LogRule::Compaction);
 }
 
 #[test]
 fn a_store_that_keeps_a_log_without_the_end_of_the_newest_snapshot_is_rejected() {
-    assert_rejected(Bug::IgnoresSnapshot, LogSentence::Recovered);
+    assert_rejected(Bug::IgnoresSnapshot, LogRule::Recovered);
 }
 
 #[test]
 fn a_store_that_reports_a_repair_without_doing_it_is_rejected() {
-    assert_rejected(Bug::IgnoresRepairs, LogSentence::Fills);
+    assert_rejected(Bug::IgnoresRepairs, LogRule::Fills);
 }
 
 #[test]
 fn a_store_that_does_not_open_after_corruption_is_rejected() {
-    assert_rejected(Bug::FailsToOpenIfCorrupt, LogSentence::Damage);
+    assert_rejected(Bug::FailsToOpenIfCorrupt, LogRule::Damage);
 }
 
 #[test]
 fn a_store_that_forgets_a_repair_on_restart_is_rejected() {
-    assert_rejected(Bug::ForgetsRepairs, LogSentence::Recovered);
+    assert_rejected(Bug::ForgetsRepairs, LogRule::Recovered);
 }
 
 #[test]
 fn a_store_that_does_not_report_a_full_disk_is_rejected() {
-    assert_rejected(Bug::HidesFullDisk, LogSentence::Full);
+    assert_rejected(Bug::HidesFullDisk, LogRule::Full);
 }
 
 #[test]
 fn a_store_that_fails_on_a_full_disk_is_rejected() {
-    assert_rejected(Bug::FailsOnFullDisk, LogSentence::Full);
+    assert_rejected(Bug::FailsOnFullDisk, LogRule::Full);
 }
 
 #[test]
 fn a_store_that_loses_writes_waiting_for_free_space_is_rejected() {
-    assert_rejected(Bug::ForgetsWaitingWrites, LogSentence::Cumulative);
+    assert_rejected(Bug::ForgetsWaitingWrites, LogRule::Cumulative);
 }

@@ -1,6 +1,8 @@
 //! Tests nodes that have lost a snapshot, so that there is a gap between their newest intact snapshot and the
 //! start of their log.
 
+use std::assert_matches;
+
 use raft_core::message::AppendOutcome;
 use raft_core::{Effect, Input, LogIndex, Message, Options, RoleName};
 
@@ -101,7 +103,7 @@ fn a_node_is_repaired_even_if_the_quorum_depends_on_it() {
     cluster.elect(1);
     let proposal = cluster.node(1).proposes("d");
     cluster.heartbeats(1, 4);
-    assert!(matches!(cluster.node(1).outcome(proposal), Some(Ok(_))));
+    assert_matches!(cluster.node(1).outcome(proposal), Some(Ok(_)));
     assert_eq!(cluster.node(3).commands(), ["a", "b", "c", "d"]);
 }
 

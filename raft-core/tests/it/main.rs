@@ -8,7 +8,6 @@
 mod applications;
 mod cache;
 mod catch_up_cost;
-mod compat;
 mod connectivity;
 mod corruption;
 mod disk_full;

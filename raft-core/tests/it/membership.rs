@@ -1,5 +1,7 @@
 //! Tests membership changes `[Raft §6]`, `[Ongaro §4]`.
 
+use std::assert_matches;
+
 use raft_core::configuration::MemberRole::{self, Learner, Promotable, Voter};
 use raft_core::configuration::{ChangeError, Member, MemberChange};
 use raft_core::{Configuration, Options, ProposeError, ReadError, RoleName};
@@ -84,7 +86,7 @@ fn invalid_changes_are_refused() {
         let result = net.node(1).changes_members(&changes);
         match error {
             ChangeError::BadText { .. } => {
-                assert!(matches!(result, Err(ProposeError::Change(ChangeError::BadText { .. }))));
+                assert_matches!(result, Err(ProposeError::Change(ChangeError::BadText { .. })));
             }
             _ => assert_eq!(result, refused(error), "{changes:?}"),
         }

@@ -1,6 +1,7 @@
 //! Tests membership changes while messages are lost, nodes crash and leaders change `[Raft §6]`,
 //! `[Ongaro §4]`.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use raft_core::configuration::MemberRole::{Incoming, Learner, Outgoing, Promotable, Voter};
@@ -387,7 +388,7 @@ fn a_replacement_can_have_the_name_of_the_node_that_it_replaces() {
     assert_eq!(net.node(4).log(), net.node(1).log());
     let duplicate_name = Member { name: "n3".to_owned(), ..member(5, Voter) };
     let result = net.node(1).changes_members(&[MemberChange::Put(duplicate_name)]);
-    assert!(matches!(result, Err(ProposeError::Change(ChangeError::BadText { .. }))), "{result:?}");
+    assert_matches!(result, Err(ProposeError::Change(ChangeError::BadText { .. })));
 }
 
 /// Regression test for etcd#10166: if a member is removed and added again, the leader forgets which entries

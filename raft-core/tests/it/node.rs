@@ -2,6 +2,7 @@
 
 mod turns;
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -152,7 +153,7 @@ async fn a_cluster_of_one_takes_commands_and_answers_reads() {
         (RoleName::Leader, index, index)
     );
     let again = with_timeout(handle.initialize(voters([1]))).await;
-    assert!(matches!(again, Err(ProposeError::AlreadyInitialized { .. })));
+    assert_matches!(again, Err(ProposeError::AlreadyInitialized { .. }));
 }
 
 #[tokio::test]
@@ -277,7 +278,7 @@ async fn a_command_that_cannot_be_applied_stops_the_node_with_an_error() {
     assert_eq!(propose(&node.handle, "fine").await, Ok(1));
     assert_eq!(propose(&node.handle, POISON).await, Err(ProposeError::Unknown));
     let halt = with_timeout(node.task).await.unwrap().unwrap_err();
-    assert!(matches!(halt, Halt::StateMachineFailed { .. }), "{halt}");
+    assert_matches!(halt, Halt::StateMachineFailed { .. });
     assert_eq!(propose(&node.handle, "late").await, Err(ProposeError::Stopped));
     assert_eq!(
         with_timeout(node.handle.read(Consistency::Serializable, commands)).await,

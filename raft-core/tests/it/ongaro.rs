@@ -6,6 +6,7 @@
 //! * Candidates request pre-votes first `[Ongaro §9.6]`.
 //! * A leader can order a node to campaign `[Ongaro §3.10]`.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use raft_core::configuration::MemberRole::{Learner, Voter};
@@ -396,7 +397,7 @@ fn the_next_round_starts_at_once() {
     node.step_without_effects(Input::Message { from: id(3), message: heartbeat_response(2, 1) });
     let mut effects = Vec::new();
     node.raft.drain(&mut effects);
-    assert!(matches!(effects[..], [Effect::ReadReady { outcome: Ok(_), .. }]), "{effects:?}");
+    assert_matches!(effects[..], [Effect::ReadReady { outcome: Ok(_), .. }], "{effects:?}");
     assert_eq!(node.raft.next_deadline(), node.now);
     node.sent();
     node.ticks();

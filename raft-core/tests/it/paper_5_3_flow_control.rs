@@ -2,6 +2,7 @@
 //! limit the messages in flight and the proposals, and read old entries from disk. A probe is an
 //! AppendEntries with which the leader searches for the last common entry.
 
+use std::assert_matches;
 use std::io;
 use std::sync::Arc;
 
@@ -322,7 +323,7 @@ fn a_leader_with_too_much_uncommitted_is_busy() {
 fn a_batch_above_the_limit_is_accepted_when_all_entries_are_committed() {
     let mut node = leader(Options { max_uncommitted_bytes: 10, ..options() });
     assert_eq!(node.proposes(&"x".repeat(600)), Ok(entry(2, 3)));
-    assert!(matches!(node.proposes("y"), Err(ProposeError::Busy { .. })));
+    assert_matches!(node.proposes("y"), Err(ProposeError::Busy { .. }));
 }
 
 /// Regression test for etcd/raft#11: uncommitted entries of earlier leaders also count towards a new leader's
@@ -337,7 +338,7 @@ fn uncommitted_entries_of_earlier_terms_count() {
     node.receives(2, append_blocks(2, entry(1, 1), vec![large], 1));
     node.time_passes(ELECTION_TIMEOUT);
     node = node.elected();
-    assert!(matches!(node.proposes(&"y".repeat(600)), Err(ProposeError::Busy { .. })));
+    assert_matches!(node.proposes(&"y".repeat(600)), Err(ProposeError::Busy { .. }));
     node.receives(2, matched(3, 3));
     assert_eq!(node.commit(), 3);
     node.proposes(&"y".repeat(600)).unwrap();
@@ -459,7 +460,7 @@ fn an_unreadable_entry_to_apply_stops_a_single_node() {
     let reason = Arc::new(io::Error::other("damaged"));
     let answer = Err(ReadFailure::Damaged { index: LogIndex(1), reason });
     node.step(Input::LogRead { id: request.id, answer });
-    assert!(matches!(node.halt(), Some(Halt::LogUnreadable { from: LogIndex(1), .. })), "{:?}", node.halt());
+    assert_matches!(node.halt(), Some(Halt::LogUnreadable { from: LogIndex(1), .. }), "{:?}", node.halt());
     assert_eq!(node.applied(), []);
 }
 
@@ -543,7 +544,7 @@ fn a_leader_refuses_proposals_while_too_many_wait_for_its_own_disk() {
     node.disk_stalls();
     node.proposes("x").unwrap();
     [2, 3].into_iter().for_each(|peer| node.receives(peer, matched(2, 3)));
-    assert!(matches!((node.commit(), node.proposes("y")), (3, Err(ProposeError::Busy { .. }))));
+    assert_matches!((node.commit(), node.proposes("y")), (3, Err(ProposeError::Busy { .. })));
     node.disk_recovers();
     node.proposes("y").unwrap();
 }

@@ -1,6 +1,8 @@
 //! Tests which configuration is in effect, and which member roles count towards a majority `[Raft §6]`. The
 //! file `membership.rs` tests how the members change.
 
+use std::assert_matches;
+
 use raft_core::configuration::MemberRole::{Incoming, Learner, Outgoing, Voter};
 use raft_core::{
     BlockBuilder, EntryKind, Halt, Input, LogIndex, Message, Options, ProposeError, RoleName, Term,
@@ -280,7 +282,7 @@ fn a_first_configuration_above_the_size_limit_is_refused() {
 fn a_node_that_belongs_to_a_cluster_creates_no_other() {
     let mut node = Peer::start(1, options(), Disk::blank());
     node.step(Input::Greeted(voters(1..=3).cluster_id()));
-    assert!(matches!(node.bootstraps(voters([1])), Err(ProposeError::AlreadyInitialized { .. })));
+    assert_matches!(node.bootstraps(voters([1])), Err(ProposeError::AlreadyInitialized { .. }));
     assert_eq!(node.disk.log.hard_state.cluster_id, Some(voters(1..=3).cluster_id()));
     node.step(Input::Greeted(voters([7]).cluster_id()));
     assert_eq!(
@@ -321,7 +323,7 @@ fn an_unreadable_configuration_stops_the_node() {
     let mut node = Peer::with_log(&[1]);
     let sent = [blocks(2, &[2]), vec![unreadable]].concat();
     node.receives(2, append_blocks(2, entry(1, 1), sent, 0));
-    assert!(matches!(node.halt(), Some(Halt::Configuration { id, .. }) if *id == entry(2, 3)));
+    assert_matches!(node.halt(), Some(Halt::Configuration { id, .. }) if *id == entry(2, 3));
     let acknowledged =
         node.sent().into_iter().any(|(_, message)| matches!(message, Message::AppendEntriesResponse(_)));
     assert!(!acknowledged);

@@ -1,6 +1,8 @@
 //! Tests log compaction `[Raft §7]`: which entries a node removes after a snapshot, and when a leader
 //! sends a snapshot.
 
+use std::assert_matches;
+
 use raft_core::{Effect, Halt, Input, LogIndex, Message, Options, Term};
 
 use crate::support::{
@@ -187,7 +189,7 @@ fn a_follower_that_receives_a_snapshot_gets_no_entries() {
     net.node(1).step(Input::Unreachable(id(3)));
     net.node(1).heartbeats();
     let sent = net.node(1).sent_to(3);
-    assert!(matches!(sent[..], [Message::Heartbeat(_)]), "{sent:?}");
+    assert_matches!(sent[..], [Message::Heartbeat(_)], "{sent:?}");
     assert_eq!(net.node(1).take_snapshot_targets(), [3], "the leader sends the snapshot once");
 }
 

@@ -1,6 +1,8 @@
 //! Tests how a cluster serves clients `[Raft §8]`: the no-op of a new leader, and reads that are not stale.
 //! The file `ongaro.rs` tests how heartbeats confirm a leader.
 
+use std::assert_matches;
+
 use raft_core::message::{AppendEntries, Heartbeat};
 use raft_core::{EntryKind, LogIndex, Message, ReadError, RoleName, Term, Time};
 
@@ -169,5 +171,5 @@ fn a_read_fails_when_its_leader_steps_down() {
     node = node.elected();
     node.receives(2, matched(4, 4));
     node.receives(2, heartbeat_response(4, 5));
-    assert!(matches!(node.outcome(read), Some(Err(_))), "the outcome does not change");
+    assert_matches!(node.outcome(read), Some(Err(_)), "the outcome does not change");
 }

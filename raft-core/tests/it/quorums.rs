@@ -245,14 +245,11 @@ fn an_upgrade_changes_only_the_versions() {
     let members = voters([1, 2]);
     let version = members.cluster_version();
     let upgrade = |number, newest_version| [MemberChange::Upgrade { id: id(number), newest_version }];
-    let one_upgraded = members.changed(&upgrade(1, version + 1)).unwrap();
+    let one_upgraded = members.changed(upgrade(1, version + 1)).unwrap();
     assert_eq!((one_upgraded.cluster_version(), roles(&one_upgraded)), (version, roles(&members)));
-    let both_upgraded = one_upgraded.changed(&upgrade(2, version + 2)).unwrap();
+    let both_upgraded = one_upgraded.changed(upgrade(2, version + 2)).unwrap();
     assert_eq!((both_upgraded.cluster_version(), roles(&both_upgraded)), (version + 1, roles(&members)));
-    assert_eq!(
-        both_upgraded.changed(&upgrade(3, version + 1)),
-        Err(ChangeError::UnknownMember { id: id(3) })
-    );
+    assert_eq!(both_upgraded.changed(upgrade(3, version + 1)), Err(ChangeError::UnknownMember { id: id(3) }));
     let too_old = ChangeError::TooOld { id: id(1), found: version, needed: version + 1 };
-    assert_eq!(both_upgraded.changed(&upgrade(1, version)), Err(too_old));
+    assert_eq!(both_upgraded.changed(upgrade(1, version)), Err(too_old));
 }

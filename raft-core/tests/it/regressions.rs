@@ -1,6 +1,8 @@
 //! Regression tests for problems that the simulator has found, reduced to a few nodes and messages. In most
 //! of these cases, the cluster made no more progress.
 
+use std::assert_matches;
+
 use raft_core::configuration::MemberRole;
 use raft_core::snapshot::SnapshotMeta;
 use raft_core::{LogIndex, Options, RoleName};
@@ -183,5 +185,5 @@ fn a_learner_forgets_a_silent_leader() {
     node.time_passes(2 * ELECTION_TIMEOUT);
     node.times_out();
     assert_eq!(node.leader(), None);
-    assert!(matches!(node.outcome(read), Some(Err(_))), "{:?}", node.outcome(read));
+    assert_matches!(node.outcome(read), Some(Err(_)), "{:?}", node.outcome(read));
 }

@@ -10,7 +10,7 @@ use broken::{BrokenHarness, Bug};
 use raft_core::storage::{Sink, SnapshotEvent, StoreError};
 use raft_core::testing::sim_fs::PowerLoss;
 use raft_core::testing::sim_snapshots::{SimSnapshots, SnapshotImage};
-use raft_core::testing::snapshot_store_suite::{SnapshotHarness, SnapshotSentence, check_snapshot_store};
+use raft_core::testing::snapshot_store_suite::{SnapshotHarness, SnapshotRule, check_snapshot_store};
 use raft_core::testing::suite::{Crash, SurvivingWrites};
 
 /// Events in the order of their arrival.
@@ -91,62 +91,62 @@ fn the_simulated_store_passes_the_suite() {
 }
 
 #[track_caller]
-fn assert_rejected(bug: Bug, violated_rule: SnapshotSentence) {
+fn assert_rejected(bug: Bug, violated_rule: SnapshotRule) {
     let failure = check_snapshot_store(|| BrokenHarness::new(bug)).unwrap_err();
-    assert_eq!(failure.sentence, violated_rule, "{failure}");
+    assert_eq!(failure.rule, violated_rule, "{failure}");
 }
 
 #[test]
 fn a_store_that_finishes_without_verifying_is_rejected() {
-    assert_rejected(Bug::FinishesUnverified, SnapshotSentence::FinishRefused);
+    assert_rejected(Bug::FinishesUnverified, SnapshotRule::FinishRefused);
 }
 
 #[test]
 fn a_store_that_takes_chunks_of_any_length_is_rejected() {
-    assert_rejected(Bug::TakesAnyChunk, SnapshotSentence::ChunkRefused);
+    assert_rejected(Bug::TakesAnyChunk, SnapshotRule::ChunkRefused);
 }
 
 #[test]
 fn a_store_that_claims_chunks_it_does_not_have_is_rejected() {
-    assert_rejected(Bug::ClaimsMissingChunks, SnapshotSentence::Resumed);
+    assert_rejected(Bug::ClaimsMissingChunks, SnapshotRule::Resumed);
 }
 
 #[test]
 fn a_store_that_restarts_transfers_is_rejected() {
-    assert_rejected(Bug::RestartsTransfers, SnapshotSentence::Resumed);
+    assert_rejected(Bug::RestartsTransfers, SnapshotRule::Resumed);
 }
 
 #[test]
 fn a_store_that_serves_an_unpublished_snapshot_is_rejected() {
-    assert_rejected(Bug::ServesUnpublished, SnapshotSentence::Ignored);
+    assert_rejected(Bug::ServesUnpublished, SnapshotRule::Ignored);
 }
 
 #[test]
 fn a_store_that_reports_before_the_file_is_durable_is_rejected() {
-    assert_rejected(Bug::ReportsTooEarly, SnapshotSentence::DurableFirst);
+    assert_rejected(Bug::ReportsTooEarly, SnapshotRule::DurableFirst);
 }
 
 #[test]
 fn a_store_that_publishes_half_a_file_in_a_crash_is_rejected() {
-    assert_rejected(Bug::PublishesHalf, SnapshotSentence::Atomic);
+    assert_rejected(Bug::PublishesHalf, SnapshotRule::Atomic);
 }
 
 #[test]
 fn a_store_that_keeps_only_one_snapshot_is_rejected() {
-    assert_rejected(Bug::KeepsOne, SnapshotSentence::Retention);
+    assert_rejected(Bug::KeepsOne, SnapshotRule::Retention);
 }
 
 #[test]
 fn a_store_that_drops_the_newest_snapshot_is_rejected() {
-    assert_rejected(Bug::DropsNewest, SnapshotSentence::Served);
+    assert_rejected(Bug::DropsNewest, SnapshotRule::Served);
 }
 
 #[test]
 fn a_store_that_loses_the_old_snapshot_when_a_new_one_fails_is_rejected() {
-    assert_rejected(Bug::FailureLosesOld, SnapshotSentence::NothingLost);
+    assert_rejected(Bug::FailureLosesOld, SnapshotRule::NothingLost);
 }
 
 #[test]
 fn a_store_that_loads_a_corrupt_snapshot_is_rejected() {
-    assert_rejected(Bug::LoadsCorrupt, SnapshotSentence::SetAside);
+    assert_rejected(Bug::LoadsCorrupt, SnapshotRule::SetAside);
 }

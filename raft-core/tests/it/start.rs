@@ -1,6 +1,8 @@
 //! Tests that a node refuses to start if its log and its snapshot contradict each other, or if one of them
 //! has lost data.
 
+use std::assert_matches;
+
 use raft_core::snapshot::SnapshotMeta;
 use raft_core::storage::Recovered;
 use raft_core::testing::sim_log::SimLog;
@@ -51,10 +53,10 @@ fn a_log_without_the_last_entry_of_the_snapshot_is_refused() {
         assert_eq!((snapshot, actual_term), (snapshot_last, expected_term));
     }
     let log_after_snapshot = Recovered { base: entry(2, 9), last: entry(2, 9), ..Recovered::default() };
-    assert!(matches!(
+    assert_matches!(
         start_from(log_after_snapshot, snapshot(3, 7)),
         Err(StartError::SnapshotNotInLog { found: None, .. })
-    ));
+    );
 }
 
 /// Regression test from openraft's document `io_ordering.md`: a node refuses to start if its stored term is
@@ -65,8 +67,9 @@ fn a_stored_term_before_the_last_entry_is_refused() {
     let StartError::TermLost { current_term, entry: last } = error else { panic!("{error}") };
     assert_eq!((current_term, last), (Term(2), entry(3, 4)));
     let empty = Recovered { base: entry(3, 7), last: entry(3, 7), ..Recovered::default() };
-    assert!(
-        matches!(start_from(empty, snapshot(3, 7)), Err(StartError::TermLost { .. })),
+    assert_matches!(
+        start_from(empty, snapshot(3, 7)),
+        Err(StartError::TermLost { .. }),
         "the same holds for the last entry of a snapshot"
     );
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use raft_core::snapshot::SnapshotView;
 use raft_core::state_machine::{ApplyError, StateMachine};
-use raft_core::testing::state_machine_suite::{MachineSentence, check_state_machine};
+use raft_core::testing::state_machine_suite::{MachineRule, check_state_machine};
 use raft_core::{Block, EntryKind};
 
 use crate::support::ledger::Ledger;
@@ -111,52 +111,52 @@ impl SnapshotView for View {
 }
 
 #[track_caller]
-fn assert_rejected(bug: Bug, violated_rule: MachineSentence) {
+fn assert_rejected(bug: Bug, violated_rule: MachineRule) {
     let failure = check_state_machine(|| Broken::new(bug), command).unwrap_err();
-    assert_eq!(failure.sentence, violated_rule, "{failure}");
+    assert_eq!(failure.rule, violated_rule, "{failure}");
 }
 
 #[test]
 fn a_machine_without_replies_to_no_ops_is_rejected() {
-    assert_rejected(Bug::SkipsNoOps, MachineSentence::OneReply);
+    assert_rejected(Bug::SkipsNoOps, MachineRule::OneReply);
 }
 
 #[test]
 fn a_machine_that_removes_earlier_replies_is_rejected() {
-    assert_rejected(Bug::ClearsReplies, MachineSentence::OneReply);
+    assert_rejected(Bug::ClearsReplies, MachineRule::OneReply);
 }
 
 #[test]
 fn a_machine_whose_state_depends_on_batches_is_rejected() {
-    assert_rejected(Bug::CountsBatches, MachineSentence::BatchesDoNotMatter);
+    assert_rejected(Bug::CountsBatches, MachineRule::BatchesDoNotMatter);
 }
 
 #[test]
 fn a_machine_whose_state_depends_on_its_instance_is_rejected() {
-    assert_rejected(Bug::DependsOnInstance, MachineSentence::Deterministic);
+    assert_rejected(Bug::DependsOnInstance, MachineRule::Deterministic);
 }
 
 #[test]
 fn a_machine_whose_frozen_copy_changes_is_rejected() {
-    assert_rejected(Bug::SnapshotSharesState, MachineSentence::Frozen);
+    assert_rejected(Bug::SnapshotSharesState, MachineRule::Frozen);
 }
 
 #[test]
 fn a_machine_that_keeps_old_state_in_a_restore_is_rejected() {
-    assert_rejected(Bug::RestoreKeepsOldState, MachineSentence::Restored);
+    assert_rejected(Bug::RestoreKeepsOldState, MachineRule::Restored);
 }
 
 #[test]
 fn a_machine_with_an_incomplete_snapshot_is_rejected() {
-    assert_rejected(Bug::RestoreDropsSum, MachineSentence::Restored);
+    assert_rejected(Bug::RestoreDropsSum, MachineRule::Restored);
 }
 
 #[test]
 fn a_machine_that_ignores_short_reads_is_rejected() {
-    assert_rejected(Bug::IgnoresShortReads, MachineSentence::Restored);
+    assert_rejected(Bug::IgnoresShortReads, MachineRule::Restored);
 }
 
 #[test]
 fn a_machine_that_refuses_a_command_with_an_error_is_rejected() {
-    assert_rejected(Bug::RefusesByError, MachineSentence::NoError);
+    assert_rejected(Bug::RefusesByError, MachineRule::NoError);
 }

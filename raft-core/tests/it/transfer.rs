@@ -1,5 +1,7 @@
 //! Tests leadership transfers `[Ongaro §3.10]`, which an operator requests or a failing disk causes.
 
+use std::assert_matches;
+
 use raft_core::configuration::MemberRole::{Learner, Voter};
 use raft_core::{EntryId, Input, LogIndex, NodeId, ProposeError, RoleName, TransferError};
 
@@ -336,7 +338,7 @@ fn reads_are_served_during_a_transfer_and_do_not_delay_its_end() {
     for _ in 0..6 {
         let read = net.node(1).is_asked_to_read();
         net.heartbeats(1, 1);
-        assert!(matches!(net.node(1).outcome(read), Some(Ok(_))));
+        assert_matches!(net.node(1).outcome(read), Some(Ok(_)));
     }
     assert_eq!(net.node(1).raft.transferring_to(), None);
     assert!(net.node(1).proposes("x").is_ok());

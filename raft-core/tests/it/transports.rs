@@ -6,7 +6,7 @@ mod broken;
 use std::collections::BTreeMap;
 
 use broken::{BrokenHarness, Bug};
-use raft_core::testing::transport_suite::{TransportHarness, TransportSentence, check_transport};
+use raft_core::testing::transport_suite::{TransportHarness, TransportRule, check_transport};
 use raft_core::transport::{Transport, TransportEvent};
 use raft_core::types::ClusterId;
 
@@ -67,77 +67,77 @@ fn the_transport_in_memory_passes_the_suite() {
 }
 
 #[track_caller]
-fn assert_rejected(bug: Bug, violated_rule: TransportSentence) {
+fn assert_rejected(bug: Bug, violated_rule: TransportRule) {
     let failure = check_transport(|| BrokenHarness::new(bug)).unwrap_err();
-    assert_eq!(failure.sentence, violated_rule, "{failure}");
+    assert_eq!(failure.rule, violated_rule, "{failure}");
 }
 
 #[test]
 fn a_transport_that_mixes_senders_up_is_rejected() {
-    assert_rejected(Bug::WrongSender, TransportSentence::Sender);
+    assert_rejected(Bug::WrongSender, TransportRule::Sender);
 }
 
 #[test]
 fn a_transport_that_drops_blocks_is_rejected() {
-    assert_rejected(Bug::DropsBlocks, TransportSentence::Unaltered);
+    assert_rejected(Bug::DropsBlocks, TransportRule::Unaltered);
 }
 
 #[test]
 fn a_transport_that_loses_entries_is_rejected() {
-    assert_rejected(Bug::LosesAppends, TransportSentence::Arrives);
+    assert_rejected(Bug::LosesAppends, TransportRule::Arrives);
 }
 
 #[test]
 fn a_transport_that_accepts_other_clusters_is_rejected() {
-    assert_rejected(Bug::AcceptsAnyCluster, TransportSentence::OtherCluster);
+    assert_rejected(Bug::AcceptsAnyCluster, TransportRule::OtherCluster);
 }
 
 #[test]
 fn a_transport_that_greets_after_the_first_message_is_rejected() {
-    assert_rejected(Bug::GreetsLate, TransportSentence::Greeted);
+    assert_rejected(Bug::GreetsLate, TransportRule::Greeted);
 }
 
 #[test]
 fn a_transport_that_accepts_messages_to_unknown_nodes_is_rejected() {
-    assert_rejected(Bug::AcceptsUnknownPeers, TransportSentence::UnknownPeer);
+    assert_rejected(Bug::AcceptsUnknownPeers, TransportRule::UnknownPeer);
 }
 
 #[test]
 fn a_transport_with_unbounded_queues_is_rejected() {
-    assert_rejected(Bug::NeverFull, TransportSentence::Bounded);
+    assert_rejected(Bug::NeverFull, TransportRule::Bounded);
 }
 
 #[test]
 fn a_transport_with_one_queue_for_all_is_rejected() {
-    assert_rejected(Bug::SingleQueue, TransportSentence::Lanes);
+    assert_rejected(Bug::SingleQueue, TransportRule::Lanes);
 }
 
 #[test]
 fn a_transport_that_does_not_report_lost_messages_is_rejected() {
-    assert_rejected(Bug::HidesLostMessages, TransportSentence::Told);
+    assert_rejected(Bug::HidesLostMessages, TransportRule::Told);
 }
 
 #[test]
 fn a_transport_that_reports_a_finished_transfer_twice_is_rejected() {
-    assert_rejected(Bug::ReportsTransferTwice, TransportSentence::EndsOnce);
+    assert_rejected(Bug::ReportsTransferTwice, TransportRule::EndsOnce);
 }
 
 #[test]
 fn a_transport_that_does_not_report_refusals_is_rejected() {
-    assert_rejected(Bug::HidesFailedTransfers, TransportSentence::EndsOnce);
+    assert_rejected(Bug::HidesFailedTransfers, TransportRule::EndsOnce);
 }
 
 #[test]
 fn a_transport_that_reports_failed_transfers_as_complete_is_rejected() {
-    assert_rejected(Bug::AlwaysComplete, TransportSentence::TruthfulEnd);
+    assert_rejected(Bug::AlwaysComplete, TransportRule::TruthfulEnd);
 }
 
 #[test]
 fn a_transport_that_sends_existing_chunks_again_is_rejected() {
-    assert_rejected(Bug::ResendsChunks, TransportSentence::FileArrives);
+    assert_rejected(Bug::ResendsChunks, TransportRule::FileArrives);
 }
 
 #[test]
 fn a_transport_that_delays_a_second_transfer_is_rejected() {
-    assert_rejected(Bug::DelaysSecondTransfer, TransportSentence::OneAtATime);
+    assert_rejected(Bug::DelaysSecondTransfer, TransportRule::OneAtATime);
 }

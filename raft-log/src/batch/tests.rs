@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use raft_core::BlockBuilder;
 
 use super::*;
@@ -80,7 +82,7 @@ fn a_batch_at_another_location_is_invalid() {
         Location { salt: 1, ..LOCATION },
     ];
     for location in elsewhere {
-        assert!(matches!(read(&bytes, location), Err(BatchFault::HeaderChecksum { .. })), "{location:?}");
+        assert_matches!(read(&bytes, location), Err(BatchFault::HeaderChecksum { .. }), "{location:?}");
     }
 }
 
@@ -100,7 +102,7 @@ fn only_zeros_count_as_blank() {
     let mut bytes = [0; HEADER_BYTES];
     assert_eq!(BatchHeader::read(&bytes, LOCATION, 4096), Err(BatchFault::Blank));
     bytes[HEADER_BYTES - 1] = 1;
-    assert!(matches!(BatchHeader::read(&bytes, LOCATION, 4096), Err(BatchFault::Magic { found: 0, .. })));
+    assert_matches!(BatchHeader::read(&bytes, LOCATION, 4096), Err(BatchFault::Magic { found: 0, .. }));
 }
 
 #[test]

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::path::Path;
 
 use super::*;
@@ -89,5 +90,5 @@ fn metadata_of_two_nodes_in_one_file_is_refused() {
     let other = Slot { node_id: NodeId::new(2).unwrap(), ..slot(5, 5) };
     let (local, other) = (Ok(slot(6, 6)), Ok(other));
     let error = select_newest(&[local, other, local, other], Path::new("meta")).map(drop).unwrap_err();
-    assert!(matches!(error, OpenError::MetadataMixed { .. }), "{error}");
+    assert_matches!(error, OpenError::MetadataMixed { .. });
 }

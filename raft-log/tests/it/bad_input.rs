@@ -1,5 +1,6 @@
 //! Directories that cannot be opened or created. Each case has its own error, and the directory stays unchanged.
 
+use std::assert_matches;
 use std::ffi::OsStr;
 use std::io::ErrorKind;
 use std::os::unix::ffi::OsStrExt;
@@ -56,9 +57,9 @@ fn closed_log_after(script: &[Step]) -> World {
 #[test]
 fn a_directory_without_a_log_is_not_initialised_and_gets_no_lock_file() {
     let fs = disk();
-    assert!(matches!(assert_refused(&fs, EntryId::ZERO), OpenError::NotInitialised { .. }));
+    assert_matches!(assert_refused(&fs, EntryId::ZERO), OpenError::NotInitialised { .. });
     fs.create_dir_all(Path::new(DIR)).unwrap();
-    assert!(matches!(assert_refused(&fs, EntryId::ZERO), OpenError::NotInitialised { .. }));
+    assert_matches!(assert_refused(&fs, EntryId::ZERO), OpenError::NotInitialised { .. });
 }
 
 #[test]
@@ -66,7 +67,7 @@ fn a_second_creation_in_the_same_directory_is_refused() {
     let fs = disk();
     create(Path::new(DIR), fs.clone(), &SMALL, node_id()).unwrap();
     let again = create(Path::new(DIR), fs.clone(), &SMALL, NodeId::new(2).unwrap());
-    assert!(matches!(again, Err(OpenError::AlreadyInitialised { .. })), "{again:?}");
+    assert_matches!(again, Err(OpenError::AlreadyInitialised { .. }));
     let opening = open_log(&fs, Path::new(DIR), &SMALL, &snapshot(EntryId::ZERO)).unwrap();
     assert_eq!(opening.opened.node_id, node_id());
 }
@@ -86,9 +87,9 @@ fn an_open_log_cannot_be_opened_or_created_again() {
     let fs = disk();
     create(Path::new(DIR), fs.clone(), &SMALL, node_id()).unwrap();
     let opening = open_log(&fs, Path::new(DIR), &SMALL, &snapshot(EntryId::ZERO)).unwrap();
-    assert!(matches!(assert_refused(&fs, EntryId::ZERO), OpenError::InUse { .. }));
+    assert_matches!(assert_refused(&fs, EntryId::ZERO), OpenError::InUse { .. });
     let created = create(Path::new(DIR), fs.clone(), &SMALL, node_id());
-    assert!(matches!(created, Err(OpenError::InUse { .. })), "{created:?}");
+    assert_matches!(created, Err(OpenError::InUse { .. }));
     drop(opening);
     open_log(&fs, Path::new(DIR), &SMALL, &snapshot(EntryId::ZERO)).unwrap();
 }
@@ -100,7 +101,7 @@ fn a_log_on_a_real_disk_is_locked_too() {
     create(&path, StdFs, &SMALL, node_id()).unwrap();
     let _open = open_log(&StdFs, &path, &SMALL, &snapshot(EntryId::ZERO)).unwrap();
     let error = open_error(&StdFs, &path, EntryId::ZERO);
-    assert!(matches!(error, OpenError::InUse { .. }), "{error}");
+    assert_matches!(error, OpenError::InUse { .. });
     assert!(error.to_string().contains(path.to_str().unwrap()), "{error}");
 }
 
@@ -132,7 +133,7 @@ fn a_directory_on_a_read_only_mount_is_refused() {
     let OpenError::Io(IoFailure { action: Action::Lock, source, path }) = &error else { panic!("{error}") };
     assert_eq!((source.kind(), path.as_path()), (ErrorKind::ReadOnlyFilesystem, Path::new("/data/log/lock")));
     let error = create(Path::new("/data/other"), fs, &SMALL, node_id()).unwrap_err();
-    assert!(matches!(error, OpenError::Io(IoFailure { action: Action::CreateFolder, .. })), "{error}");
+    assert_matches!(error, OpenError::Io(IoFailure { action: Action::CreateFolder, .. }));
     assert_eq!(world.fs.image(DIR).unwrap(), before);
 }
 
@@ -141,10 +142,10 @@ fn segments_without_metadata_are_refused_as_a_lost_vote() {
     let world = closed_log_after(&[Step::Vote, Step::Append(2, 30)]);
     world.fs.remove_file(&Path::new(DIR).join("meta")).unwrap();
     let error = assert_refused(&world.fs, EntryId::ZERO);
-    assert!(matches!(error, OpenError::MetadataMissing { segments: 1, .. }));
+    assert_matches!(error, OpenError::MetadataMissing { segments: 1, .. });
     assert_advice(&error);
     let created = create(Path::new(DIR), world.fs, &SMALL, node_id());
-    assert!(matches!(created, Err(OpenError::MetadataMissing { .. })), "{created:?}");
+    assert_matches!(created, Err(OpenError::MetadataMissing { .. }));
 }
 
 #[test]
@@ -153,7 +154,7 @@ fn metadata_without_a_segment_is_refused_as_a_lost_log() {
     create(Path::new(DIR), fs.clone(), &SMALL, node_id()).unwrap();
     fs.remove_file(Path::new("/data/log/0000000000000001.seg")).unwrap();
     let error = assert_refused(&fs, EntryId::ZERO);
-    assert!(matches!(error, OpenError::NoSegment { .. }), "{error}");
+    assert_matches!(error, OpenError::NoSegment { .. });
     assert_advice(&error);
 }
 
@@ -166,7 +167,7 @@ fn corruption_of_both_metadata_copies_is_refused_as_a_lost_vote() {
             fs.flip_bit("/data/log/meta", (slot * 4096 + 100) * 8).unwrap();
         }
         let error = assert_refused(&fs, EntryId::ZERO);
-        assert!(matches!(error, OpenError::MetadataDamaged { slots, .. } if slots == pair), "{error}");
+        assert_matches!(error, OpenError::MetadataDamaged { slots, .. } if slots == pair);
         assert_advice(&error);
     }
 }
@@ -181,10 +182,7 @@ fn metadata_older_than_the_log_is_refused_as_a_lost_vote() {
     world.fs.set_contents("/data/log/meta", old).unwrap();
     let error = assert_refused(&world.fs, EntryId::ZERO);
     let last = EntryId::new(Term(2), LogIndex(2));
-    assert!(
-        matches!(error, OpenError::LostMetadata { last: found, current_term: Term(1), .. } if found == last),
-        "{error}"
-    );
+    assert_matches!(error, OpenError::LostMetadata { last: found, current_term: Term(1), .. } if found == last);
     assert!(error.to_string().starts_with("/data/log/meta: the stored term, 1, is lower than"), "{error}");
     assert_advice(&error);
 }
@@ -193,7 +191,7 @@ fn metadata_older_than_the_log_is_refused_as_a_lost_vote() {
 fn a_snapshot_of_a_later_term_than_the_stored_one_is_refused_as_a_lost_vote() {
     let world = closed_log_after(&[Step::Vote, Step::Append(1, 30)]);
     let error = assert_refused(&world.fs, EntryId::new(Term(9), LogIndex(4)));
-    assert!(matches!(error, OpenError::LostMetadata { current_term: Term(1), .. }), "{error}");
+    assert_matches!(error, OpenError::LostMetadata { current_term: Term(1), .. });
 }
 
 #[test]
@@ -239,7 +237,7 @@ fn metadata_of_two_nodes_in_one_file_is_refused() {
     }
     world.fs.set_contents("/data/log/meta", mixed).unwrap();
     let error = assert_refused(&world.fs, EntryId::ZERO);
-    assert!(matches!(error, OpenError::MetadataMixed { .. }), "{error}");
+    assert_matches!(error, OpenError::MetadataMixed { .. });
     assert_advice(&error);
 }
 
@@ -256,7 +254,7 @@ fn an_unreadable_configuration_is_reported_with_its_location() {
     opening.run();
     drop(opening);
     let error = assert_refused(&fs, EntryId::ZERO);
-    assert!(matches!(error, OpenError::Configuration { offset: 4096, index: LogIndex(2), .. }), "{error}");
+    assert_matches!(error, OpenError::Configuration { offset: 4096, index: LogIndex(2), .. });
     let text = error.to_string();
     assert!(
         text.contains("0000000000000001.seg, offset 4096: cannot decode configuration entry 2"),
@@ -294,7 +292,7 @@ fn the_error_of_a_newer_file_names_the_format_versions() {
         let fs = world.fs.kill();
         bump_format_version(&fs, path, page);
         let error = assert_refused(&fs, EntryId::ZERO);
-        assert!(matches!(error, OpenError::NewerFormat { found: 2, newest: 1, .. }), "{path}: {error}");
+        assert_matches!(error, OpenError::NewerFormat { found: 2, newest: 1, .. }, "{path}: {error}");
     }
 }
 
@@ -348,7 +346,7 @@ fn a_full_disk_prevents_creation_but_not_opening() {
     let opening = open_log(&world.fs, Path::new(DIR), &SMALL, &snapshot(EntryId::ZERO)).unwrap();
     assert_eq!(opening.opened.recovered.last.index, LogIndex(2));
     let error = create(Path::new("/data/other"), world.fs.clone(), &SMALL, node_id()).unwrap_err();
-    assert!(matches!(error, OpenError::NoRoom { needed: 28672, .. }), "{error}");
+    assert_matches!(error, OpenError::NoRoom { needed: 28672, .. });
     let text = "/data/other: not enough disk space for a log segment (needs 28672 bytes); free some space, then try again";
     assert_eq!(error.to_string(), text);
     world.fs.set_capacity(None);

@@ -8,7 +8,7 @@ use raft_core::fs::{Fs, StdFs};
 use raft_core::snapshot::SnapshotMeta;
 use raft_core::storage::{LogEvent, Recovered, StoreError};
 use raft_core::testing::SimFs;
-use raft_core::testing::log_store_suite::{LogHarness, LogSentence, check_log_store};
+use raft_core::testing::log_store_suite::{LogHarness, LogRule, check_log_store};
 use raft_core::testing::suite::{Crash, SurvivingWrites};
 use raft_log::{LogOptions, SegmentedLog, Verify};
 
@@ -192,13 +192,8 @@ impl LogHarness for RealDiskHarness {
 #[ignore = "slow"]
 fn the_log_meets_the_contract_on_a_real_disk() {
     let passed = check_log_store(RealDiskHarness::new).unwrap_or_else(|failure| panic!("{failure}"));
-    let skipped = [
-        LogSentence::Poisoned,
-        LogSentence::Full,
-        LogSentence::Durable,
-        LogSentence::HardStateFirst,
-        LogSentence::Prefix,
-    ];
+    let skipped =
+        [LogRule::Poisoned, LogRule::Full, LogRule::Durable, LogRule::HardStateFirst, LogRule::Prefix];
     assert_eq!(
         passed.skipped, skipped,
         "only the checks that need a crash, a failing or a full disk are skipped"
@@ -213,5 +208,5 @@ fn the_log_meets_the_contract_on_a_real_file_system_that_fills_up() {
     }
     let passed = check_log_store(|| RealDiskHarness::on_small_tmpfs().unwrap())
         .unwrap_or_else(|failure| panic!("{failure}"));
-    assert!(!passed.skipped.contains(&LogSentence::Full));
+    assert!(!passed.skipped.contains(&LogRule::Full));
 }

@@ -1,6 +1,7 @@
 //! Corrupts the files of a log in many ways: flipped bits, zeros, truncation, misplaced pages, missing files.
 //! The log must either report the corruption or still have all durable data. It must never return corrupt data.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
@@ -242,7 +243,7 @@ fn a_misplaced_page_is_reported_or_harmless() {
     for marked in [true, false] {
         let fixture = fixture(marked);
         let pages =
-            |name: &str| fixture.image[name].chunks_exact(4096).map(<[u8]>::to_vec).collect::<Vec<_>>();
+            |name: &str| fixture.image[name].as_chunks::<4096>().0.iter().map(Vec::from).collect::<Vec<_>>();
         let all: Vec<_> = fixture.files().flat_map(|(name, _)| pages(name)).collect();
         for (name, bytes) in fixture.files() {
             for start in (0..bytes.len()).step_by(4096) {
@@ -355,7 +356,7 @@ fn after_a_lost_batch(first: u64, terms: &[u64], snapshot_last: EntryId) -> Resu
 fn a_lost_batch_does_not_bring_back_an_entry_that_it_has_replaced() {
     assert_eq!(after_a_lost_batch(3, &[3], EntryId::ZERO).unwrap(), EntryId::new(Term(3), LogIndex(3)));
     let replaced = after_a_lost_batch(2, &[2, 3], EntryId::ZERO);
-    assert!(matches!(replaced, Err(OpenError::Damaged(_))), "{replaced:?}");
+    assert_matches!(replaced, Err(OpenError::Damaged(_)));
 }
 
 #[test]
@@ -363,7 +364,7 @@ fn a_lost_batch_with_several_terms_is_harmless_if_a_snapshot_covers_all_of_it() 
     let last = EntryId::new(Term(3), LogIndex(4));
     assert_eq!(after_a_lost_batch(3, &[2, 3], last).unwrap(), last);
     let partly_covered = after_a_lost_batch(3, &[2, 3], EntryId::new(Term(2), LogIndex(3)));
-    assert!(matches!(partly_covered, Err(OpenError::Damaged(_))), "{partly_covered:?}");
+    assert_matches!(partly_covered, Err(OpenError::Damaged(_)));
 }
 
 /// Each of the entries 1 to 4 takes two pages. No mark follows them, so zeros in entry 4 would look like an
@@ -453,7 +454,7 @@ fn the_entries_of_a_lost_oldest_batch_do_not_count_as_compacted() {
         assert_eq!(recovered.damaged.iter().map(|index| index.0).collect::<Vec<_>>(), corrupt);
     }
     let unknown_terms = after_losing_the_oldest_batch((1..).zip([1, 2, 3, 3]), entry(1, 1)).err();
-    assert!(matches!(unknown_terms, Some(OpenError::Damaged(_))), "{unknown_terms:?}");
+    assert_matches!(unknown_terms, Some(OpenError::Damaged(_)));
 }
 
 #[test]
@@ -475,7 +476,7 @@ fn a_lost_oldest_batch_is_harmless_before_a_reset() {
     drop(opening);
     lose_the_oldest_batch(&fs);
     let error = open_log(&fs, dir, &SMALL, &SnapshotMeta::NONE).err();
-    assert!(matches!(error, Some(OpenError::EntriesLost { base, .. }) if base == reset), "{error:?}");
+    assert_matches!(error, Some(OpenError::EntriesLost { base, .. }) if base == reset);
 }
 
 /// The newest batch replaces entry 2, so the first segment can be removed. If recovery took that batch for an

@@ -1,11 +1,13 @@
 //! Reads logs without opening them.
 
+use std::assert_matches;
 use std::path::Path;
 
 use raft_core::EntryId;
 use raft_core::fs::{File, Fs};
 use raft_core::testing::SimFs;
-use raft_log::{OpenError, inspect, inspect_metadata, salvage};
+use raft_log::internal::salvage;
+use raft_log::{OpenError, inspect, inspect_metadata};
 
 use crate::support::{DIR, node_id};
 use crate::world::{Step, World, entries_of};
@@ -61,7 +63,7 @@ fn inspect_continues_past_corruption_that_prevents_opening() {
     // Without the header of this batch, recovery cannot determine which entries the batch has overwritten.
     world.run_steps(&[Step::CorruptBatch(12, false)]).unwrap();
     let log = inspect(Path::new(DIR), world.fs.clone()).unwrap();
-    assert!(matches!(&log.refusals[..], [OpenError::Damaged(_)]), "{:?}", log.refusals);
+    assert_matches!(&log.refusals[..], [OpenError::Damaged(_)], "{:?}", log.refusals);
     let actual: Vec<_> = log.entries().flat_map(|blocks| entries_of(&blocks.unwrap())).collect();
     let entries = &world.recovered().entries;
     assert_eq!(actual[..2], entries[..2]);
@@ -94,7 +96,7 @@ fn inspect_reports_a_corrupt_metadata_slot_and_uses_its_copy() {
 #[test]
 fn a_directory_without_a_log_is_an_error() {
     let fs = SimFs::new(9);
-    assert!(matches!(inspect(Path::new(DIR), fs), Err(OpenError::NotInitialised { .. })));
+    assert_matches!(inspect(Path::new(DIR), fs).err(), Some(OpenError::NotInitialised { .. }));
 }
 
 #[test]

@@ -2,7 +2,6 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 mod bad_input;
-mod compat;
 mod conformance;
 mod corruption;
 mod crash;

@@ -1,6 +1,7 @@
 //! Tests of `LogThread`, which runs the log on background threads. A mark is an empty batch that records earlier
 //! batches as durable, and the spare is the preallocated next segment.
 
+use std::assert_matches;
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -115,9 +116,7 @@ fn a_corrupt_last_batch_of_an_idle_log_is_not_mistaken_for_a_torn_tail() {
     for (write, number) in appends(2).into_iter().zip(1..) {
         syncs.try_iter().for_each(drop);
         log.submit(write);
-        assert!(
-            matches!(events.recv_timeout(EVENT_TIMEOUT).unwrap(), LogEvent::Durable(WriteId(id)) if id == number)
-        );
+        assert_matches!(events.recv_timeout(EVENT_TIMEOUT).unwrap(), LogEvent::Durable(WriteId(id)) if id == number);
         for what in ["the append", "the mark"] {
             syncs.recv_timeout(EVENT_TIMEOUT).unwrap_or_else(|_| panic!("{what} was not synced"));
         }
@@ -145,7 +144,7 @@ fn a_failed_log_writes_no_mark() {
     syncs.try_iter().for_each(drop);
     fs.fail_at(fs.operations() + 1);
     log.submit(appends(1).remove(0));
-    assert!(matches!(events.recv_timeout(EVENT_TIMEOUT).unwrap(), LogEvent::Failed(_)));
+    assert_matches!(events.recv_timeout(EVENT_TIMEOUT).unwrap(), LogEvent::Failed(_));
     drop(log);
     assert_eq!(syncs.try_iter().count(), 1, "a failed sync is never retried");
 }
@@ -157,7 +156,7 @@ fn the_next_segment_is_created_while_the_log_writes() {
     create(&path, StdFs, &LARGE_SEGMENTS, node_id()).unwrap();
     let (mut log, _, events) = spawn(&StdFs, &path, &SnapshotMeta::NONE);
     log.submit(appends(1).remove(0));
-    assert!(matches!(events.recv_timeout(EVENT_TIMEOUT).unwrap(), LogEvent::Durable(WriteId(1))));
+    assert_matches!(events.recv_timeout(EVENT_TIMEOUT).unwrap(), LogEvent::Durable(WriteId(1)));
     let started = Instant::now();
     let spare_is_complete =
         || std::fs::metadata(path.join("spare")).is_ok_and(|file| file.len() == LARGE_SEGMENTS.segment_bytes);
@@ -197,14 +196,14 @@ fn creating_the_next_segment_delays_no_write_and_no_failure() {
     let mut writes = appends(10).into_iter();
     for write in writes.by_ref().take(8) {
         log.submit(write);
-        assert!(matches!(events.recv_timeout(EVENT_TIMEOUT).unwrap(), LogEvent::Durable(_)));
+        assert_matches!(events.recv_timeout(EVENT_TIMEOUT).unwrap(), LogEvent::Durable(_));
     }
     creating.recv_timeout(EVENT_TIMEOUT).unwrap();
     log.submit(writes.next().unwrap());
-    assert!(matches!(events.recv_timeout(EVENT_TIMEOUT).unwrap(), LogEvent::Durable(WriteId(9))));
+    assert_matches!(events.recv_timeout(EVENT_TIMEOUT).unwrap(), LogEvent::Durable(WriteId(9)));
     fs.fail_at(fs.operations() + 1);
     log.submit(writes.next().unwrap());
-    assert!(matches!(events.recv_timeout(EVENT_TIMEOUT), Ok(LogEvent::Failed(_))));
+    assert_matches!(events.recv_timeout(EVENT_TIMEOUT), Ok(LogEvent::Failed(_)));
     drop(release);
 }
 
@@ -240,7 +239,7 @@ fn removing_a_segment_delays_no_write() {
     log.compact(LogIndex(20));
     removing.recv_timeout(EVENT_TIMEOUT).unwrap();
     log.submit(writes.next().unwrap());
-    assert!(matches!(events.recv_timeout(EVENT_TIMEOUT).unwrap(), LogEvent::Durable(WriteId(21))));
+    assert_matches!(events.recv_timeout(EVENT_TIMEOUT).unwrap(), LogEvent::Durable(WriteId(21)));
     drop((release, log));
     assert_eq!(stats.segments_removed.get(), 1);
 }

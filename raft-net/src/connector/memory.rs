@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use tokio::io::{DuplexStream, duplex};
 use tokio::sync::mpsc;
 
@@ -37,7 +38,7 @@ impl MemoryNetwork {
     #[must_use]
     pub fn listen(&self, address: &str) -> MemoryListener {
         let (backlog, incoming) = mpsc::channel(BACKLOG);
-        let mut listeners = self.listeners.lock().expect("no thread panics while it holds the lock");
+        let mut listeners = self.listeners.lock();
         listeners.insert(address.to_owned(), backlog);
         MemoryListener { address: address.to_owned(), incoming }
     }
@@ -48,7 +49,7 @@ impl Connector for MemoryNetwork {
     async fn connect(&self, address: &str) -> io::Result<BoxStream> {
         let refused = || io::Error::from(io::ErrorKind::ConnectionRefused);
         let backlog = {
-            let listeners = self.listeners.lock().expect("no thread panics while it holds the lock");
+            let listeners = self.listeners.lock();
             listeners.get(address).cloned().ok_or_else(refused)?
         };
         let (client, server) = duplex(STREAM_BYTES);

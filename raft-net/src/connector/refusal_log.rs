@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::mem;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The rate limit allows [`MAX_LINES`] lines per period. Duplicates within a period are suppressed, so that a client
@@ -30,8 +30,7 @@ impl RefusalLog {
         // Ignore the source port, which changes with each attempt.
         let host = remote.rsplit_once(':').map_or(remote, |(host, _port)| host);
         let refusal = [host.to_owned(), subject.to_owned(), reason.to_string()];
-        // A panic never leaves the period invalid, so a poisoned lock is safe to use.
-        let admitted = self.0.lock().unwrap_or_else(PoisonError::into_inner).admit(refusal, Instant::now());
+        let admitted = self.0.lock().admit(refusal, Instant::now());
         if let Some(omitted) = admitted {
             tracing::warn!(%remote, subject, %reason, omitted, "rejected a client certificate");
         }

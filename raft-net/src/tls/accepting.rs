@@ -17,6 +17,8 @@ use crate::connector::{Access, BoxStream};
 
 pub(super) struct LazyTlsStream {
     state: State,
+    /// Keeps the record of the client's certificate in use, even if the application drops its own clone.
+    _access: Access,
 }
 
 /// The first byte of a TLS connection.
@@ -51,7 +53,8 @@ impl Handshaker {
         let checked = authorize(&tls, callers, &chain, source).await;
         checked.map_err(|error| refuse(&access, &verifier, error))?;
         if let Some(certificate) = chain.first() {
-            access.grant_with_certificate(certificate.common_name());
+            let record = (callers != Callers::Nodes).then(|| tls.client_certs.record(certificate));
+            access.grant_with_certificate(certificate.common_name(), record);
         }
         Ok(Box::new(stream))
     }
@@ -69,11 +72,12 @@ impl Handshaker {
 
 impl LazyTlsStream {
     pub(super) fn new(stream: BoxStream, handshaker: Handshaker, accepts_plain: bool) -> Self {
+        let access = handshaker.access.clone();
         let state = match accepts_plain {
             true => State::Handshake(Box::pin(handshaker.accept_tls_or_plain(stream))),
             false => State::Handshake(Box::pin(handshaker.accept_tls(stream))),
         };
-        Self { state }
+        Self { state, _access: access }
     }
 
     /// Returns the stream when the handshake is complete.

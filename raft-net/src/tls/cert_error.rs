@@ -24,6 +24,8 @@ pub(super) enum Reason {
     Undecodable(der::Error),
     #[error("has expired at {0}: renew it")]
     Expired(DateTime),
+    #[error("with the serial number {0} is revoked: replace it")]
+    Revoked(String),
     #[error("is not valid before {0}: check the clocks")]
     NotYetValid(DateTime),
     #[error(
@@ -115,6 +117,7 @@ impl CertError {
     pub(super) fn alert(&self) -> rustls::Error {
         rustls::Error::InvalidCertificate(match self.reason {
             Reason::Expired(_) => CertificateError::Expired,
+            Reason::Revoked(_) => CertificateError::Revoked,
             Reason::NotYetValid(_) => CertificateError::NotValidYet,
             Reason::UnknownIssuer(_)
             | Reason::NotCa

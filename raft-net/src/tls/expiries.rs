@@ -7,7 +7,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
 use super::x509::Certificate;
-use super::{Tls, signatures};
+use super::{Tls, pem, signatures};
 
 /// The expiry time of a certificate that connections depend on.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,6 +21,10 @@ pub struct Expiry {
     pub at: SystemTime,
     /// The certificate's public key, as a DER-encoded `SubjectPublicKeyInfo`.
     pub public_key: Vec<u8>,
+    /// The subject of the CA that signed the certificate.
+    pub issuer: String,
+    /// The host names and IP addresses for which the certificate is valid.
+    pub hosts: Vec<String>,
 }
 
 impl Tls {
@@ -56,7 +60,7 @@ impl Tls {
         }
         if let Some(path) = &self.options.authority {
             for ca in needed_cas(trusted, &chains, SystemTime::now()) {
-                add(&mut expiries, path, ca);
+                add(&mut expiries, pem::name(path), ca);
             }
         }
         expiries
@@ -64,14 +68,13 @@ impl Tls {
 }
 
 /// Returns the expiry times of the certificates in a file, or an empty list if the file is unreadable.
-#[doc(hidden)]
 #[must_use]
 pub fn expiries_in(path: &Path) -> Vec<Expiry> {
     let text = super::read_pem(path).unwrap_or_default();
     let mut expiries = Vec::new();
     for der in CertificateDer::pem_slice_iter(text.as_bytes()).flatten() {
         if let Ok(certificate) = Certificate::parse(&der) {
-            add(&mut expiries, path, &certificate);
+            add(&mut expiries, pem::name(path), &certificate);
         }
     }
     expiries
@@ -83,6 +86,8 @@ fn add(expiries: &mut Vec<Expiry>, path: &Path, certificate: &Certificate) {
         subject: certificate.subject(),
         at: certificate.not_after(),
         public_key: certificate.public_key.to_vec(),
+        issuer: certificate.issuer(),
+        hosts: certificate.hosts(),
     };
     if !expiries.contains(&expiry) {
         expiries.push(expiry);

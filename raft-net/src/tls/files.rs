@@ -3,11 +3,11 @@
 //! Invariant (files are independent): an invalid file never blocks the reload of another file, except that a certificate
 //! and its key are reloaded together.
 
-use std::panic::{AssertUnwindSafe, RefUnwindSafe, UnwindSafe};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::UnixTime;
@@ -15,10 +15,11 @@ use rustls::server::NoServerSessionStorage;
 use rustls::{ClientConfig, ServerConfig};
 
 use super::cert_error::CertError;
+use super::client_certs::ClientCerts;
 use super::loaded::{self, LocalCert, Revoked};
 use super::trust_store::TrustStore;
 use super::verifier::Verifier;
-use super::watched::Watched;
+use super::watched::{RefusedFile, Watched};
 use super::{Callers, Identity, NODE_NAME, Servers, TlsOptions, algorithms};
 
 /// The protocols that HTTP clients can negotiate through ALPN.
@@ -101,15 +102,10 @@ impl TlsError {
 #[derive(Debug)]
 pub struct Tls {
     pub(super) options: TlsOptions,
-    /// Wrapped so that `Tls` stays `UnwindSafe`, as in earlier releases. This is sound because the provider is immutable.
-    provider: AssertUnwindSafe<Arc<CryptoProvider>>,
+    provider: Arc<CryptoProvider>,
     current: Mutex<TlsState>,
+    pub(super) client_certs: ClientCerts,
 }
-
-const _: fn() = || {
-    fn is_unwind_safe<T: UnwindSafe + RefUnwindSafe>() {}
-    is_unwind_safe::<Tls>();
-};
 
 #[derive(Debug)]
 pub(super) struct TlsState {
@@ -127,21 +123,14 @@ pub(super) struct TlsState {
 }
 
 impl Tls {
-    /// Reads the files.
+    /// Reads the [`TlsFiles`], or the full set of [`TlsOptions`], such as CRLs and name allowlists.
     ///
     /// # Errors
-    /// [`TlsError`]: a file cannot be read, or its contents cannot be used.
-    pub fn load(files: TlsFiles) -> Result<Self, TlsError> {
-        Self::load_with(files.into())
-    }
-
-    /// Like [`load`](Self::load), but takes the full set of options, such as CRLs and name allowlists.
-    ///
-    /// # Errors
-    /// [`TlsError`]: a file cannot be used, or the options permit no connection.
-    pub fn load_with(options: TlsOptions) -> Result<Self, TlsError> {
+    /// [`TlsError`]: a file cannot be read or used, or the options permit no connection.
+    pub fn load(options: impl Into<TlsOptions>) -> Result<Self, TlsError> {
+        let options = options.into();
         let (provider, current) = (algorithms::provider(&options)?.into(), TlsState::load(&options)?);
-        Ok(Self { options, provider: AssertUnwindSafe(provider), current: Mutex::new(current) })
+        Ok(Self { options, provider, current: Mutex::new(current), client_certs: ClientCerts::default() })
     }
 
     /// Whether `self` trusts any of `other`'s CAs, either directly or through that CA's issuer. The issuer is matched
@@ -164,8 +153,13 @@ impl Tls {
             .is_some_and(|cert| cert.value.chain().is_ok_and(|chain| !chain[0].is_for_servers()))
     }
 
-    pub(super) fn is_revoked(&self, serial: &[u8]) -> bool {
-        self.current().revoked().is_some_and(|revoked| revoked.serials.contains(serial))
+    /// The files that have changed, but could not be reloaded.
+    pub fn refused_files(&self) -> Vec<RefusedFile> {
+        let current = self.current();
+        let mut refused = Vec::from_iter(current.authorities.iter().filter_map(Watched::refused));
+        refused.extend(current.local_cert.iter().chain(&current.dial_cert).filter_map(Watched::refused));
+        refused.extend(current.revoked.iter().filter_map(Watched::refused));
+        refused
     }
 
     /// When the local certificate expires, or `None` if there is no local certificate.
@@ -179,7 +173,8 @@ impl Tls {
     /// The config for one outgoing connection. Session resumption is disabled, so the server is always verified.
     pub(super) fn client_config(&self) -> (ClientConfig, Arc<Verifier>) {
         let current = self.current();
-        let verifier = Arc::new(Verifier::new(current.server_cas(&self.options), &self.options));
+        let verifier = Verifier::new(current.server_cas(&self.options), &self.options);
+        let verifier = Arc::new(verifier.revoking(current.revoked()));
         let config = ClientConfig::builder_with_provider(Arc::clone(&self.provider))
             .with_safe_default_protocol_versions()
             .expect("the provider has a cipher suite")
@@ -199,7 +194,7 @@ impl Tls {
     /// If this process has no certificate of its own.
     pub(super) fn server_config(&self, callers: Callers) -> (Arc<ServerConfig>, Arc<Verifier>) {
         let current = self.current();
-        let verifier = Verifier::new(current.authorities(), &self.options);
+        let verifier = Verifier::new(current.authorities(), &self.options).revoking(current.revoked());
         let verifier = Arc::new(verifier.requiring_certificate(callers == Callers::Nodes));
         let mut config = ServerConfig::builder_with_provider(Arc::clone(&self.provider))
             .with_safe_default_protocol_versions()
@@ -214,8 +209,7 @@ impl Tls {
 
     /// Locks the state, and reloads changed files if a check is due.
     pub(super) fn current(&self) -> MutexGuard<'_, TlsState> {
-        // Ignore lock poisoning, because a panic never leaves the state invalid.
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock();
         if current.last_checked.elapsed() >= RELOAD_INTERVAL {
             current.refresh(&self.options);
         }
@@ -264,6 +258,7 @@ impl TlsState {
         }
         let authorities = self.server_cas(options);
         if let Some((cert, identity)) = self.local_cert.as_mut().zip(options.identity.as_ref()) {
+            cert.is_due = identity.is_issued() && cert.value.is_due(SystemTime::now());
             cert.refresh("certificates", |files| {
                 let new = LocalCert::decode(identity, files)?;
                 match verify_node(&new, authorities, options) {
@@ -290,8 +285,8 @@ impl TlsState {
         self.dial_cert.as_ref().map(|cert| &*cert.value).or(self.local_cert())
     }
 
-    pub(super) fn revoked(&self) -> Option<&Revoked> {
-        self.revoked.as_ref().map(|revoked| &*revoked.value)
+    pub(super) fn revoked(&self) -> Option<Arc<Revoked>> {
+        self.revoked.as_ref().map(|revoked| Arc::clone(&revoked.value))
     }
 
     pub(super) fn authorities(&self) -> Option<Arc<TrustStore>> {

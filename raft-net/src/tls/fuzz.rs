@@ -42,7 +42,7 @@ pub fn check(input: &[u8]) -> bool {
 }
 
 fn check_file(bytes: &[u8]) -> bool {
-    let file = File { path: "file".into(), contents: Ok(bytes.to_vec()) };
+    let file = File { source: "file".into(), path: "file".into(), contents: Ok(bytes.to_vec()) };
     let revoked = loaded::revoked(&file).ok().map(|revoked| revoked.serials);
     if let Ok(list) = CertificateList::<Raw>::from_der(bytes)
         && list.to_der().is_ok_and(|der| der == bytes)

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{env, fmt, fs};
+use std::time::SystemTime;
+use std::{env, fmt};
 
 use rustls::InconsistentKeys;
 use rustls::pki_types::pem::{self, PemObject};
@@ -13,7 +14,7 @@ use x509_cert::der::DateTime;
 
 use super::cert_error::CertError;
 use super::options::Source;
-use super::pem::normalize;
+use super::pem::{name, normalize, read};
 use super::trust_store::TrustStore;
 use super::x509::{Certificate, revocation_list};
 use super::{Identity, TlsError, signatures};
@@ -29,21 +30,28 @@ const SYSTEM_BUNDLES: [&str; 4] = [
 /// The result of reading a file.
 #[derive(PartialEq, Eq)]
 pub(super) struct File {
+    /// The path, or inline text.
+    pub(super) source: PathBuf,
+    /// The name in messages.
     pub(super) path: PathBuf,
     pub(super) contents: Result<Vec<u8>, String>,
 }
 
 impl File {
-    pub(super) fn read(path: &Path) -> Self {
-        Self { path: path.to_owned(), contents: fs::read(path).map_err(|error| error.to_string()) }
+    pub(super) fn read(source: &Path) -> Self {
+        let contents = read(source).map_err(|error| error.to_string());
+        Self { source: source.to_owned(), path: name(source).to_owned(), contents }
+    }
+
+    fn text(&self, expected: &'static str) -> Result<String, TlsError> {
+        let text = self.contents.as_deref().map_err(String::clone).and_then(normalize);
+        text.map_err(|reason| self.unreadable(expected, reason))
     }
 
     /// Returns the PEM sections of type `T`, and fails if there are none. The error never quotes the file, which may
     /// contain a private key.
     fn sections<T: PemObject>(&self, expected: &'static str) -> Result<Vec<T>, TlsError> {
-        let text = self.contents.as_deref().map_err(String::clone).and_then(normalize);
-        let text = text.map_err(|reason| self.unreadable(expected, reason))?;
-        match T::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, pem::Error>>() {
+        match T::pem_slice_iter(self.text(expected)?.as_bytes()).collect::<Result<Vec<_>, pem::Error>>() {
             Ok(found) if found.is_empty() => {
                 Err(self.unreadable(expected, format!("the file contains no {expected}")))
             }
@@ -75,11 +83,19 @@ pub(super) struct LocalCert {
 }
 
 impl LocalCert {
-    /// `files` are the identity's certificate and key files, if it has any.
+    /// `files` are those of [`Identity::files`].
     pub(super) fn decode(identity: &Identity, files: &[File]) -> Result<Self, TlsError> {
         let (path, ders, key): (_, Vec<CertificateDer<'_>>, _) = match &identity.0 {
-            Source::Files { certificate: path, .. } => {
-                (path.clone(), files[0].sections("certificate")?, files[1].sections("private key")?.remove(0))
+            Source::Files { .. } => {
+                let key = files[1].sections("private key");
+                (files[0].path.clone(), files[0].sections("certificate")?, key?.remove(0))
+            }
+            Source::Issued { issue, .. } => {
+                let issued = issue(&files[0].text("CA certificate")?, &files[1].text("CA key")?);
+                let issued =
+                    issued.map_err(|reason| TlsError::Authority { path: files[0].path.clone(), reason })?;
+                let issued = File::read(issued.as_ref());
+                ("memory".into(), issued.sections("certificate")?, issued.sections("private key")?.remove(0))
             }
             Source::Der { certificate, key } => {
                 ("memory".into(), vec![certificate.clone().into()], PrivateKeyDer::Pkcs8(key.clone().into()))
@@ -105,6 +121,13 @@ impl LocalCert {
             Ok(()) => Ok(Self { path, chain, resolver: Arc::new(certified.into()) }),
             Err(source) => Err(TlsError::Identity { path, source }),
         }
+    }
+
+    /// Whether the clock has left the middle third of the certificate's validity, in either direction.
+    pub(super) fn is_due(&self, now: SystemTime) -> bool {
+        let Ok([leaf, ..]) = self.chain() else { return false };
+        let third = leaf.not_after().duration_since(leaf.not_before()).unwrap_or_default() / 3;
+        now < leaf.not_before() + third || leaf.not_after() - third < now
     }
 
     pub(super) fn chain(&self) -> Result<&[Certificate], CertError> {
@@ -172,7 +195,7 @@ mod tests {
     #[test]
     fn a_short_revocation_list_in_der_is_read() {
         let list = b"\x30\x0f\x30\x0d\x30\0\x30\0\x17\0\x30\x05\x30\x03\x02\x01\x07";
-        let file = File { path: "list".into(), contents: Ok(list.to_vec()) };
+        let file = File { source: "list".into(), path: "list".into(), contents: Ok(list.to_vec()) };
         assert_eq!(revoked(&file).unwrap().serials, BTreeSet::from([vec![7]]));
     }
 }

@@ -45,7 +45,7 @@ impl Tls {
         };
         authorities
             .problems(UnixTime::now())
-            .map(|error| TlsError::invalid_certificate(path, &error))
+            .map(|error| TlsError::invalid_certificate(super::pem::name(path), &error))
             .collect()
     }
 }

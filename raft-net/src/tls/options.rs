@@ -3,8 +3,9 @@
 use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::sync::Arc;
 
-/// The TLS options of a listener or a client.
+/// The TLS options of a listener or a client. Each path of a PEM file may be the PEM text itself instead.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct TlsOptions {
@@ -55,7 +56,10 @@ pub struct Identity(pub(super) Source);
 pub(super) enum Source {
     Files { certificate: PathBuf, key: PathBuf },
     Der { certificate: Vec<u8>, key: Vec<u8> },
+    Issued { ca: PathBuf, ca_key: PathBuf, issue: Arc<Issue> },
 }
+
+type Issue = dyn Fn(&str, &str) -> Result<String, String> + Send + Sync;
 
 impl Identity {
     /// Two PEM files, which are reloaded when they change.
@@ -70,9 +74,29 @@ impl Identity {
         Self(Source::Der { certificate, key })
     }
 
+    /// A certificate that the process issues to itself, and keeps only in memory. `issue` takes the PEM text of the
+    /// CA's two files, and returns that of a certificate chain and its key, or the reason why it cannot.
+    ///
+    /// It is called again when one of the files changes, and when the clock leaves the middle third of the
+    /// certificate's validity. A validity that is centred on the present thus follows a corrected clock too.
+    #[must_use]
+    pub fn issued(
+        ca: PathBuf,
+        ca_key: PathBuf,
+        issue: impl Fn(&str, &str) -> Result<String, String> + Send + Sync + 'static,
+    ) -> Self {
+        Self(Source::Issued { ca, ca_key, issue: Arc::new(issue) })
+    }
+
+    pub(super) const fn is_issued(&self) -> bool {
+        matches!(self.0, Source::Issued { .. })
+    }
+
+    /// The files on which the certificate depends.
     pub(super) const fn files(&self) -> Option<[&PathBuf; 2]> {
         match &self.0 {
             Source::Files { certificate, key } => Some([certificate, key]),
+            Source::Issued { ca, ca_key, .. } => Some([ca, ca_key]),
             Source::Der { .. } => None,
         }
     }
@@ -81,7 +105,8 @@ impl Identity {
 /// Omits the key.
 impl fmt::Debug for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Identity").field("files", &self.files()).finish_non_exhaustive()
+        let files = self.files().map(|files| files.map(|file| super::pem::name(file)));
+        f.debug_struct("Identity").field("files", &files).finish_non_exhaustive()
     }
 }
 

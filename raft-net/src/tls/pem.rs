@@ -19,7 +19,22 @@ const UNSUPPORTED_LABELS: [&str; 3] = ["TRUSTED CERTIFICATE", "X509 CERTIFICATE"
 /// The file is unreadable, or a section is malformed or in an unsupported format. The error never quotes the file, which
 /// may contain a private key.
 pub fn read_pem(path: &Path) -> io::Result<String> {
-    normalize(&fs::read(path)?).map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))
+    normalize(&read(path)?).map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))
+}
+
+/// Whether `path` is PEM text, which may stand in for the name of any PEM file.
+#[must_use]
+pub fn is_inline_pem(path: &Path) -> bool {
+    path.to_str().is_some_and(|text| [BEGIN, END].iter().any(|marker| text.contains(marker)))
+}
+
+pub(super) fn read(path: &Path) -> io::Result<Vec<u8>> {
+    if is_inline_pem(path) { Ok(path.as_os_str().as_encoded_bytes().to_vec()) } else { fs::read(path) }
+}
+
+/// The name of `path` in messages, which must not show inline text, because it may be a private key.
+pub(super) fn name(path: &Path) -> &Path {
+    if is_inline_pem(path) { Path::new("the inline PEM text") } else { path }
 }
 
 pub(super) fn normalize(file: &[u8]) -> Result<String, String> {

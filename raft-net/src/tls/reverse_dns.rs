@@ -1,5 +1,7 @@
 //! Reverse DNS lookups that return all names of an IP address. The system resolver returns only one, but a Kubernetes pod
 //! has a name for each of its services. All functions block.
+//!
+//! hickory-resolver cannot replace this module: it answers for loopback addresses itself, whereas etcd asks the name server.
 
 use std::fs;
 use std::hash::{BuildHasher, RandomState};

@@ -8,7 +8,6 @@ use super::loaded::LocalCert;
 impl Tls {
     /// Returns warnings for an outdated CRL and for local certificates that can act as CAs. Each names the file and the
     /// fix.
-    #[doc(hidden)]
     pub fn risks(&self) -> Vec<String> {
         let current = self.current();
         let local_certs = [current.local_cert(), current.dial_cert()];
@@ -20,7 +19,7 @@ impl Tls {
             risks.push(format!(
                 "{}: the CRL is outdated (an update was due at {due}), so recently revoked certificates are still accepted: \
                  replace the file with the latest CRL. No restart is needed",
-                path.display()
+                super::pem::name(path).display()
             ));
         }
         risks

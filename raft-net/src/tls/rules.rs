@@ -1,4 +1,4 @@
-//! Authorises the other end's certificate: checks the CRL, the allowed names, and whether it is a node certificate. These
+//! Authorises the other end's certificate: checks the allowed names, and whether it is a node certificate. These
 //! checks run after the handshake has verified the chain, and before any application data.
 
 use std::io;
@@ -7,17 +7,8 @@ use super::hosts::is_valid_for;
 use super::x509::Certificate;
 use super::{NODE_NAME, Servers, Tls, TlsOptions};
 
-/// Rejects the chain if any certificate is revoked or the leaf's name is not allowed.
+/// Rejects the chain if the leaf's name is not allowed.
 pub(super) fn require_allowed(tls: &Tls, chain: &[Certificate]) -> io::Result<()> {
-    for certificate in chain {
-        let serial = certificate.serial();
-        if tls.is_revoked(serial) {
-            let serial: String = serial.iter().map(|byte| format!("{byte:02x}")).collect();
-            return Err(permission_denied(format!(
-                "the certificate with the serial number {serial} is revoked"
-            )));
-        }
-    }
     let Some(leaf) = chain.first() else { return Ok(()) };
     let TlsOptions { allowed_common_names: names, allowed_hosts: hosts, .. } = &tls.options;
     let found = leaf.common_name();

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::net::lookup_host;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
@@ -49,8 +50,7 @@ impl AddressCheck {
 
     /// Locks the cache and removes its expired entries.
     fn cache(&self) -> MutexGuard<'_, Cache> {
-        // A panic never leaves the map invalid, so a poisoned lock is safe to use.
-        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.0.lock();
         cache.retain(|_, expiry| *expiry > Instant::now());
         cache
     }

@@ -11,6 +11,7 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
 use super::cert_error::{CertError, Reason};
+use super::loaded::Revoked;
 use super::signatures::{self, ALGORITHMS};
 use super::trust_store::TrustStore;
 use super::x509::{Certificate, Purpose};
@@ -23,6 +24,7 @@ pub(super) struct Verifier {
     /// Whether the leaf certificate may be older than X.509 version 3, or may itself be one of the trusted CAs.
     accepts_simple_certificates: bool,
     requires_certificate: bool,
+    revoked: Option<Arc<Revoked>>,
     /// The subject of the other end's certificate.
     subject: OnceLock<String>,
     cert_error: OnceLock<CertError>,
@@ -32,11 +34,31 @@ impl Verifier {
     pub(super) fn new(authorities: Option<Arc<TrustStore>>, options: &TlsOptions) -> Self {
         let (subject, cert_error) = Default::default();
         let accepts_simple_certificates = options.accepts_simple_certificates;
-        Self { authorities, accepts_simple_certificates, requires_certificate: false, subject, cert_error }
+        Self {
+            authorities,
+            accepts_simple_certificates,
+            requires_certificate: false,
+            revoked: None,
+            subject,
+            cert_error,
+        }
     }
 
     pub(super) fn requiring_certificate(self, requires_certificate: bool) -> Self {
         Self { requires_certificate, ..self }
+    }
+
+    pub(super) fn revoking(self, revoked: Option<Arc<Revoked>>) -> Self {
+        Self { revoked, ..self }
+    }
+
+    fn check_revocations(&self, chain: &[Certificate]) -> Result<(), CertError> {
+        let Some(revoked) = &self.revoked else { return Ok(()) };
+        let Some(listed) = chain.iter().find(|certificate| revoked.serials.contains(certificate.serial()))
+        else {
+            return Ok(());
+        };
+        Err(listed.error(Reason::Revoked(listed.serial().iter().map(|byte| format!("{byte:02x}")).collect())))
     }
 
     /// Empty if the other end presented no certificate.
@@ -98,7 +120,8 @@ impl Verifier {
             let mut chain = vec![Certificate::parse(leaf)?];
             self.subject.get_or_init(|| chain[0].subject());
             chain.extend(Certificate::parse_all(intermediates)?);
-            self.check(&chain, host, now)
+            self.check(&chain, host, now)?;
+            self.check_revocations(&chain)
         };
         check().map_err(|error| self.cert_error.get_or_init(|| error).alert())
     }

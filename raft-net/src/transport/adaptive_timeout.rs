@@ -1,9 +1,10 @@
 //! A timeout that grows while handshakes are slow. With a fixed timeout, CPU-starved nodes would spend their little
 //! CPU time on handshakes that the other side has already abandoned, and never complete one.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout};
 
 /// Bounds how long a silent connection is kept, as a multiple of the configured timeout.
@@ -56,7 +57,7 @@ impl AdaptiveTimeout {
     }
 
     fn extension(&self) -> MutexGuard<'_, Option<Extension>> {
-        self.extension.lock().expect("nothing panics while it holds the lock")
+        self.extension.lock()
     }
 }
 

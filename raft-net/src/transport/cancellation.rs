@@ -3,7 +3,6 @@
 //! Unlike tokio's `abort`, cancellation stops only one future, and the rest of the task keeps running. So the
 //! task can still report a result, for example that a snapshot transfer has failed.
 
-use std::convert::Infallible;
 use std::future::Future;
 
 use tokio::runtime::Handle;
@@ -12,14 +11,14 @@ use tokio::sync::oneshot;
 /// The owner's half of a cancellation pair. Dropping it cancels the work.
 #[derive(Debug)]
 pub(crate) struct CancelOnDrop {
-    _sender: oneshot::Sender<Infallible>,
+    _sender: oneshot::Sender<!>,
 }
 
 /// The task's half of a cancellation pair.
 #[derive(Debug)]
 pub(crate) struct CancelToken {
     /// `None` after the cancellation.
-    receiver: Option<oneshot::Receiver<Infallible>>,
+    receiver: Option<oneshot::Receiver<!>>,
 }
 
 pub(crate) fn cancellation() -> (CancelOnDrop, CancelToken) {

@@ -37,9 +37,9 @@ const MAX_COPIES: usize = 16;
 /// see [`ExtraOptions::places`](crate::ExtraOptions::places).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct Places(BTreeMap<NodeId, Place>);
+pub struct KnownAddresses(BTreeMap<NodeId, Place>);
 
-impl Places {
+impl KnownAddresses {
     /// The address at which a member last responded, if that is not its address in the configuration.
     #[must_use]
     pub fn moved_address(&self, id: NodeId) -> Option<&str> {
@@ -143,7 +143,7 @@ pub(crate) struct PlaceRegistry {
 }
 
 impl PlaceRegistry {
-    pub(super) fn new(Places(places): Places, lineage: Lineage) -> Self {
+    pub(super) fn new(KnownAddresses(places): KnownAddresses, lineage: Lineage) -> Self {
         let members = places.into_iter().map(|(id, place)| (id, Member { place, ..Member::default() }));
         Self { members: members.collect(), lineage }
     }
@@ -157,9 +157,9 @@ impl PlaceRegistry {
     }
 
     /// The state to persist. Omits entries that can be derived from the configuration, so it is usually empty.
-    pub(super) fn places(&self) -> Places {
+    pub(super) fn places(&self) -> KnownAddresses {
         let all = self.members.iter().map(|(id, member)| (*id, member.place.clone()));
-        Places(all.filter(|(_, place)| !place.is_derivable()).collect())
+        KnownAddresses(all.filter(|(_, place)| !place.is_derivable()).collect())
     }
 
     pub(super) fn set_configuration(&mut self, configuration: &Configuration) {
@@ -381,7 +381,7 @@ mod tests {
     }
 
     fn member_at(address: &str) -> PlaceRegistry {
-        let mut registry = PlaceRegistry::new(Places::default(), Lineage::default());
+        let mut registry = PlaceRegistry::new(KnownAddresses::default(), Lineage::default());
         set_address(&mut registry, address);
         registry
     }
@@ -405,7 +405,7 @@ mod tests {
     #[test]
     fn a_caught_address_stays_refused_across_restarts_until_it_is_recorded() {
         let mut registry = member_at("a:1");
-        assert_eq!(registry.places(), Places::default());
+        assert_eq!(registry.places(), KnownAddresses::default());
         assert!(admits(&mut registry, "b:1", None), "a member can move");
         assert!(!admits(&mut registry, "b:1", Some("a:1")));
         let stored = postcard::to_stdvec(&registry.places()).unwrap();
@@ -475,7 +475,7 @@ mod tests {
         assert!(registry.unfence(ID));
         assert_ne!(registry.local_descent(), Descent::default());
         assert!(registry.may_talk_to(other));
-        assert_eq!(registry.places(), Places::default());
+        assert_eq!(registry.places(), KnownAddresses::default());
     }
 
     #[test]
@@ -488,6 +488,6 @@ mod tests {
         assert_eq!(registry.refused_copies(), []);
         assert!(!admits(&mut registry, "a:1", Some("a:1")));
         assert!(!admits(&mut registry, "localhost:1", Some("localhost:1")));
-        assert_eq!(registry.places(), Places::default());
+        assert_eq!(registry.places(), KnownAddresses::default());
     }
 }

@@ -172,12 +172,10 @@ impl State {
         if self.directory.registry.may_talk_to(call.hello.opening.node.id) {
             return Ok(());
         }
-        // Fall back to `WrongReceiver`, the closest refusal that older releases can decode.
         Err(self.fenced_refusal(call).unwrap_or(Refusal::WrongReceiver { meant: call.hello.body.receiver }))
     }
 
-    /// If this node is fenced, returns a refusal that identifies it as a copy. `None` if the peer is too old to decode
-    /// it.
+    /// If this node is fenced, returns a refusal that identifies it as a copy. `None` if the caller runs no transport.
     pub(super) fn fenced_refusal(&self, call: &HandshakeRequest) -> Option<Refusal> {
         let original = self.directory.registry.original_address().filter(|_| call.process.is_some())?;
         let address = self.directory.local().peer_address.clone();

@@ -43,7 +43,7 @@ impl<'a> Dialer<'a> {
     ///
     /// # Errors
     /// The errors of [`open_stream`].
-    pub async fn open_stream(self, address: &str) -> Result<Option<PeerStream>, ConnectionError> {
+    pub async fn open_stream(self, address: &str) -> Result<PeerStream, ConnectionError> {
         PeerStream::from_dialed(self.dial(Purpose::Stream, address).await?)
     }
 
@@ -79,7 +79,7 @@ pub async fn greet(
 }
 
 /// Opens a stream to the node with the peer address `address`. That node receives it through
-/// [`ExtraOptions::streams`](crate::ExtraOptions::streams). Returns `None` if its version is too old for streams.
+/// [`ExtraOptions::streams`](crate::ExtraOptions::streams). Returns `None` if it runs release 0.1.5 or older.
 /// [`Peers::open_stream`](crate::Peers::open_stream) reaches a member by its id instead.
 ///
 /// # Errors
@@ -90,7 +90,11 @@ pub async fn open_stream(
     local: &Local,
     timeout: Duration,
 ) -> Result<Option<PeerStream>, ConnectionError> {
-    with_total_timeout(timeout, Dialer::new(connector, local, Duration::MAX).open_stream(address)).await
+    match with_total_timeout(timeout, Dialer::new(connector, local, Duration::MAX).open_stream(address)).await
+    {
+        Err(ConnectionError::OldRelease(_)) => Ok(None),
+        opened => opened.map(Some),
+    }
 }
 
 async fn with_total_timeout<T>(

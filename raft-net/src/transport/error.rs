@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::frame::FrameError;
 use crate::preamble::PreambleError;
 use crate::transport::codec::CodecError;
-use crate::transport::handshake::Refused;
+use crate::transport::handshake::{NodeLabel, Refused};
 
 /// Why a connection failed or ended. The connection is closed, and no other connection is affected. The side
 /// that opened the failed connection reconnects.
@@ -67,6 +67,12 @@ pub enum ConnectionError {
     /// The received frame is not a message.
     #[error(transparent)]
     Codec(#[from] CodecError),
+    /// The peer's release is too old for a rolling upgrade.
+    #[error(
+        "{0} runs release 0.1.5 or older: upgrade all nodes to 0.1.9 first, or stop them all and restart them with this \
+         release"
+    )]
+    OldRelease(NodeLabel),
     /// One side refused the connection.
     #[error(transparent)]
     Refused(#[from] Box<Refused>),

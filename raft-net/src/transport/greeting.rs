@@ -1,7 +1,6 @@
 //! Greetings: two nodes exchange their identities, but no Raft messages. A new node uses greetings to find
 //! its cluster, or to create one.
 
-use std::convert::Infallible;
 use std::fmt;
 use std::future::ready;
 
@@ -34,7 +33,12 @@ pub struct Greeting {
 
 /// Answers greetings for a node that has no cluster and has not started its transport yet. Refuses all other
 /// connections. Dropping the future closes the connections, and leaves the listener for the transport.
-pub async fn answer_greetings(listener: &mut dyn Listener, local: &Local) -> Infallible {
+/// `on_call` receives the identity of each caller, refused or not.
+pub async fn answer_greetings(
+    listener: &mut dyn Listener,
+    local: &Local,
+    on_call: impl Fn(&Hello) + Clone + Send + Sync + 'static,
+) -> ! {
     let (options, mut connections) = (Options::default(), JoinSet::new());
     let (handshakes, timeouts) = (PendingHandshakes::new(options.max_pending_handshakes), options.timeouts());
     loop {
@@ -45,19 +49,17 @@ pub async fn answer_greetings(listener: &mut dyn Listener, local: &Local) -> Inf
         while connections.try_join_next().is_some() {}
         let (local, mut slot) = (local.clone(), handshakes.begin());
         let timeouts = timeouts.clone();
+        let on_call = on_call.clone();
         let serve = async move {
             let admit = |HandshakeRequest { hello: caller, purpose, .. }| {
+                on_call(&caller);
                 let hello = local.hello(Lane::Greeting, Some(caller.opening.node.id)).body;
                 let is_greeting = (caller.body.lane, purpose) == (Lane::Greeting, Purpose::Lane);
                 let welcome = Welcome { admitted: (), hello, process: None, objection: None };
                 ready(is_greeting.then_some(welcome).ok_or(Refusal::NoCluster))
             };
             let error = match accept_handshake(accepted.stream, local.opening(), timeouts, admit).await {
-                Ok(answered) => {
-                    KeepaliveSender::new(answered.stream, answered.minor_version, Instant::now())
-                        .ended()
-                        .await
-                }
+                Ok(answered) => KeepaliveSender::new(answered.stream, Instant::now()).ended().await,
                 Err(error) => error,
             };
             tracing::debug!(%error, "incoming connection ended");
@@ -72,7 +74,7 @@ impl Greeting {
             hello: dialed.answer,
             objection: dialed.objection,
             connection: dialed.stream,
-            monitor: KeepaliveMonitor::new(dialed.minor_version, Options::default().stall_timeout),
+            monitor: KeepaliveMonitor::new(Options::default().stall_timeout),
         }
     }
 

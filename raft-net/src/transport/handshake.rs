@@ -9,10 +9,8 @@
 //! name both nodes. The body's layout depends on the version. Up to three fields follow the body:
 //!
 //! 1. A purpose byte (hellos only): 1 if the sender requests an application stream, and 0 otherwise.
-//! 2. A random process id, if the sender's transport is running. Older releases ignore it.
-//! 3. The [minor version](crate::PeerStream::minor_version), as one byte.
-//!
-//! [`Hello::encode`] and [`Answer::encode`] omit the minor version, which then defaults to 0.
+//! 2. A random process id, if the sender's transport is running.
+//! 3. The minor version, as one byte. A refusal has none. Releases up to 0.1.5 never send it, and are refused.
 //!
 //! The *caller*, which opened the connection, sends a [`Hello`]. The receiver replies with an [`Answer`],
 //! which contains the receiver's own hello or a [`Refusal`]. The module `rules` decides whether the receiver
@@ -34,13 +32,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::frame::{FrameLimits, TooLong, WriteBuffer};
 use crate::transport::codec::CodecError;
+use exchange::Purpose;
 
-/// The supported peer protocol versions. Version 2 adds application streams ([`open_stream`](crate::open_stream)).
-/// Version 3 adds member notes (application metadata) to configurations.
-pub const PROTOCOL: ProtocolRange = ProtocolRange { oldest: 1, newest: 3 };
+/// The supported peer protocol versions.
+pub const PROTOCOL: ProtocolRange = ProtocolRange { oldest: 3, newest: 3 };
 
-/// The first version of the peer protocol with application streams.
-pub(crate) const STREAMS_MIN_VERSION: u16 = 2;
+/// Minor version 1, with the high bit set. If no process id is sent, this byte comes where the peer looks for one. The
+/// bit makes the byte an incomplete varint, so the peer cannot mistake it for a process id.
+const MINOR_VERSION: u8 = 0x81;
 
 /// The id of the only Raft group. The handshake already contains a group id, so that a later version can
 /// support several groups without changing the handshake format.
@@ -237,7 +236,7 @@ impl Hello {
     /// # Errors
     /// [`CodecError::TooLong`]: name, addresses and join list exceed [`HELLO_LIMITS`].
     pub fn encode(&self, out: &mut WriteBuffer) -> Result<(), CodecError> {
-        encode(&self.opening, &self.body, out)
+        encode(&self.opening, &(&self.body, Purpose::Lane, MINOR_VERSION), out)
     }
 }
 
@@ -247,7 +246,10 @@ impl Answer {
     /// # Errors
     /// The same as for [`Hello::encode`].
     pub fn encode(&self, out: &mut WriteBuffer) -> Result<(), CodecError> {
-        encode(&self.opening, &self.body, out)
+        match self.body {
+            AnswerBody::Welcome { .. } => encode(&self.opening, &(&self.body, MINOR_VERSION), out),
+            AnswerBody::Refused(_) => encode(&self.opening, &self.body, out),
+        }
     }
 }
 

@@ -10,7 +10,6 @@
 //! in a `Greeted` event before it delivers any message. So the node can store the cluster id before it acts
 //! on a message.
 
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,7 +68,7 @@ async fn serve(shared: Arc<Shared>, accepted: Accepted, mut handshake: PendingHa
     let too_many = ConnectionError::TooManyHandshakes { allowed: shared.options.max_pending_handshakes };
     let answered = handshake.run(answering).await.unwrap_or(Err(too_many));
     drop(handshake);
-    let Answered { stream, caller, minor_version, admitted: connection, objection } = match answered {
+    let Answered { stream, caller, admitted: connection, objection } = match answered {
         Ok(answered) => answered,
         Err(error) => return log_refusal(&shared, &remote, &error),
     };
@@ -77,7 +76,7 @@ async fn serve(shared: Arc<Shared>, accepted: Accepted, mut handshake: PendingHa
     let Some(connection) = connection else {
         if let (Some(streams), Ok(stream)) = (&shared.extra.streams, stream.into_stream()) {
             // If the application does not take the stream, dropping it closes the connection.
-            drop(streams.try_send(PeerStream { peer: caller, stream, minor_version }));
+            drop(streams.try_send(PeerStream { peer: caller, stream }));
         }
         return;
     };
@@ -85,7 +84,7 @@ async fn serve(shared: Arc<Shared>, accepted: Accepted, mut handshake: PendingHa
         log_objection(&shared, &remote, &objection);
     }
     let (peer, lane) = (&caller.opening.node, caller.body.lane);
-    let Err(error) = run_lane(&shared, stream, &caller, minor_version, connection).await else { return };
+    let Err(error) = run_lane(&shared, stream, &caller, connection).await else { return };
     match error {
         ConnectionError::Frame(_) | ConnectionError::Codec(_) | ConnectionError::Unexpected { .. } => {
             tracing::warn!(%peer, %lane, %remote, %error, "incoming connection dropped");
@@ -100,14 +99,13 @@ async fn run_lane(
     shared: &Arc<Shared>,
     mut stream: FramedStream,
     caller: &Hello,
-    minor_version: u8,
     mut connection: IncomingConnection,
 ) -> Result<(), ConnectionError> {
     if let Some(cluster_id) = connection.greeted {
         shared.report(TransportEvent::Greeted { cluster_id }).await?;
     }
     let from = caller.opening.node.id;
-    let with_keepalives = |stream| KeepaliveSender::new(stream, minor_version, shared.started_at);
+    let with_keepalives = |stream| KeepaliveSender::new(stream, shared.started_at);
     let ended = match caller.body.lane {
         Lane::Greeting => connection.cancel.run_until_cancelled(with_keepalives(stream).ended()).await,
         Lane::Control | Lane::Append => {
@@ -130,7 +128,7 @@ async fn read_messages(
     shared: &Shared,
     from: NodeId,
     mut stream: KeepaliveSender,
-) -> Result<Infallible, ConnectionError> {
+) -> Result<!, ConnectionError> {
     let statistics = &shared.statistics;
     loop {
         let frame = stream.next_frame().await?;

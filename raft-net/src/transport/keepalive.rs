@@ -6,7 +6,6 @@
 //! it sends is no longer arriving. Neither symptom proves that the peer's process has exited, so the connecting side
 //! simply reconnects. Snapshot transfers have their own keepalive.
 
-use std::future::pending;
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
@@ -17,9 +16,6 @@ use crate::frame::Frame;
 use crate::transport::codec::CodecError;
 use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
-
-/// The first minor version of the peer protocol with keepalives.
-const KEEPALIVES_MIN_VERSION: u8 = 1;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -39,25 +35,25 @@ const fn invalid(source: postcard::Error) -> CodecError {
     CodecError::Header { what: "keepalive", source }
 }
 
-/// Reads an accepted connection, and sends keepalives if the peer supports them.
+/// Reads an accepted connection, and sends keepalives.
 pub(crate) struct KeepaliveSender {
     stream: FramedStream,
-    ticks: Option<Interval>,
+    ticks: Interval,
 }
 
 impl KeepaliveSender {
     /// Connections with the same `epoch` send keepalives simultaneously, so an idle node wakes only once per interval.
-    pub(crate) fn new(stream: FramedStream, minor_version: u8, epoch: Instant) -> Self {
+    pub(crate) fn new(stream: FramedStream, epoch: Instant) -> Self {
         let mut ticks = interval_at(epoch, INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        Self { stream, ticks: (minor_version >= KEEPALIVES_MIN_VERSION).then_some(ticks) }
+        Self { stream, ticks }
     }
 
     pub(crate) async fn next_frame(&mut self) -> Result<Frame, ConnectionError> {
         loop {
             tokio::select! {
                 biased;
-                () = tick(&mut self.ticks) => self.send(false).await,
+                _ = self.ticks.tick() => self.send(false).await,
                 frame = self.stream.next_frame() => return frame,
             }
         }
@@ -69,7 +65,7 @@ impl KeepaliveSender {
             tokio::select! {
                 biased;
                 error = self.stream.ended() => return error,
-                () = tick(&mut self.ticks) => self.send(false).await,
+                _ = self.ticks.tick() => self.send(false).await,
             }
         }
     }
@@ -81,7 +77,7 @@ impl KeepaliveSender {
             tokio::select! {
                 biased;
                 result = &mut work => return result,
-                () = tick(&mut self.ticks) => self.send(true).await,
+                _ = self.ticks.tick() => self.send(true).await,
             }
         }
     }
@@ -99,16 +95,8 @@ impl KeepaliveSender {
     }
 }
 
-async fn tick(ticks: &mut Option<Interval>) {
-    match ticks {
-        Some(ticks) => drop(ticks.tick().await),
-        None => pending().await,
-    }
-}
-
 /// Checks the keepalives on a connection that this node has opened.
 pub(crate) struct KeepaliveMonitor {
-    is_enabled: bool,
     timeout: Duration,
     /// The bytes that the peer has reported as received.
     acknowledged: u64,
@@ -125,9 +113,8 @@ impl KeepaliveMonitor {
     /// The first timer interval after a keepalive. Long enough that the timer never fires on a healthy connection.
     const FIRST_STEP: Duration = Duration::from_secs(3);
 
-    pub(crate) fn new(minor_version: u8, stall_timeout: Duration) -> Self {
+    pub(crate) fn new(stall_timeout: Duration) -> Self {
         Self {
-            is_enabled: minor_version >= KEEPALIVES_MIN_VERSION,
             timeout: MIN_TIMEOUT.max(stall_timeout / 2),
             acknowledged: 0,
             stalled_for: Duration::ZERO,
@@ -138,9 +125,6 @@ impl KeepaliveMonitor {
 
     /// Waits until the connection has ended or is dead. Cancel-safe.
     pub(crate) async fn ended(&mut self, stream: &mut FramedStream) -> ConnectionError {
-        if !self.is_enabled {
-            return stream.ended().await;
-        }
         let sent = stream.bytes_sent();
         loop {
             let checked = tokio::select! {

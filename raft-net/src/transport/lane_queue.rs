@@ -4,8 +4,8 @@
 //! that an empty queue accepts a message larger than the byte limit, which could otherwise never be sent.
 
 use std::mem;
-use std::sync::{Mutex, MutexGuard};
 
+use parking_lot::{Mutex, MutexGuard};
 use raft_core::block::Block;
 use raft_core::message::Message;
 use raft_core::types::EntryId;
@@ -122,7 +122,7 @@ impl LaneQueue {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("nothing panics while it holds the lock")
+        self.state.lock()
     }
 }
 

@@ -14,7 +14,6 @@
 //! reconnects. Otherwise, the restarted peer would miss heartbeats and vote requests until the pause ends. If
 //! the link is already trying to connect, that attempt continues, unless the peer has a new address.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -195,7 +194,7 @@ impl Outgoing {
     }
 
     async fn connect(&mut self) -> Result<(FramedStream, KeepaliveMonitor), ConnectionError> {
-        let (address, Dialed { mut stream, answer, minor_version, .. }) =
+        let (address, Dialed { mut stream, answer, .. }) =
             self.shared.dial(self.peer, self.lane, Purpose::Lane).await?;
         stream.set_limits(self.shared.options.limits);
         self.shared.statistics.connects.add(1);
@@ -207,7 +206,7 @@ impl Outgoing {
             Lane::Control => tracing::info!(%peer, %address, "connected"),
             _ => tracing::debug!(%peer, %address, %lane, "connected"),
         }
-        Ok((stream, KeepaliveMonitor::new(minor_version, self.shared.options.stall_timeout)))
+        Ok((stream, KeepaliveMonitor::new(self.shared.options.stall_timeout)))
     }
 
     /// Sends the queued messages until the connection ends. Writes as many as possible with one system call.
@@ -215,7 +214,7 @@ impl Outgoing {
         &self,
         mut stream: FramedStream,
         mut monitor: KeepaliveMonitor,
-    ) -> Result<Infallible, ConnectionError> {
+    ) -> Result<!, ConnectionError> {
         let statistics = &self.shared.statistics;
         let mut batch = Vec::new();
         loop {

@@ -12,8 +12,7 @@ use crate::connector::Connector;
 use crate::frame::FrameLimits;
 use crate::transport::adaptive_timeout::AdaptiveTimeout;
 use crate::transport::backoff::BackoffBounds;
-use crate::transport::clone_detection::Places;
-use crate::transport::handshake::PROTOCOL;
+use crate::transport::clone_detection::KnownAddresses;
 use crate::transport::handshake::exchange::Timeouts;
 use crate::transport::lane_queue::LaneBounds;
 use crate::transport::lineage::Lineage;
@@ -81,8 +80,6 @@ impl Options {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ExtraOptions {
-    /// The oldest version of the peer protocol that the node accepts, at most [`PROTOCOL`]`.newest`.
-    pub oldest_protocol: u16,
     /// Receives the streams that other nodes open with [`open_stream`](crate::open_stream). The transport closes a stream
     /// if this is `None` or the channel is full.
     pub streams: Option<mpsc::Sender<PeerStream>>,
@@ -95,14 +92,14 @@ pub struct ExtraOptions {
     /// The state of clone detection, which refuses a process that runs on a copy of a member's data directory. The
     /// transport reads the initial value from this channel and publishes every change. Persist the value, so that
     /// clones stay refused after a restart.
-    pub places: Option<watch::Sender<Places>>,
+    pub places: Option<watch::Sender<KnownAddresses>>,
     /// The data directory's ancestry, read and published like [`places`](Self::places). Store it in the data directory
     /// and [record each clean shutdown](Lineage::record_stop), so that a member can move to an address where its clone
     /// was detected.
     pub lineage: Option<watch::Sender<Lineage>>,
     /// Returns a member's additional addresses, for example from its note (application metadata) in the configuration.
     /// They are tried after its configured address.
-    pub further_addresses: fn(&Configuration, NodeId) -> Vec<String>,
+    pub other_addresses: fn(&Configuration, NodeId) -> Vec<String>,
 }
 
 /// Lets the configuration decide how a transport connects to each peer, for example with or without TLS.
@@ -117,13 +114,12 @@ pub trait PeerConnectors: Debug + Send + Sync {
 impl Default for ExtraOptions {
     fn default() -> Self {
         Self {
-            oldest_protocol: PROTOCOL.oldest,
             streams: None,
             addresses_need_certificate: false,
             connectors: None,
             places: None,
             lineage: None,
-            further_addresses: |_, _| Vec::new(),
+            other_addresses: |_, _| Vec::new(),
         }
     }
 }

@@ -5,8 +5,8 @@ use std::fmt;
 
 use crate::connector::BoxStream;
 use crate::transport::error::ConnectionError;
+use crate::transport::handshake::Hello;
 use crate::transport::handshake::exchange::Dialed;
-use crate::transport::handshake::{Hello, STREAMS_MIN_VERSION};
 
 /// A byte stream to the application on another node. The node that opened the stream sends first.
 ///
@@ -18,20 +18,11 @@ pub struct PeerStream {
     pub peer: Hello,
     /// The stream.
     pub stream: BoxStream,
-    /// The newest minor version of the peer protocol that both nodes support. Releases up to 0.1.5 support only version
-    /// 0. Version 1 adds keepalives to the transport's own connections, and checksums to kv-service's requests.
-    pub minor_version: u8,
 }
 
 impl PeerStream {
-    /// Returns `None` if the other node's version is too old for streams.
-    pub(super) fn from_dialed(
-        Dialed { stream, answer: peer, minor_version, .. }: Dialed,
-    ) -> Result<Option<Self>, ConnectionError> {
-        if peer.opening.protocol.newest < STREAMS_MIN_VERSION {
-            return Ok(None);
-        }
-        Ok(Some(Self { peer, stream: stream.into_stream()?, minor_version }))
+    pub(super) fn from_dialed(dialed: Dialed) -> Result<Self, ConnectionError> {
+        Ok(Self { peer: dialed.answer, stream: dialed.stream.into_stream()? })
     }
 }
 

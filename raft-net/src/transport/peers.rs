@@ -38,12 +38,11 @@ impl Peers {
         Self(Arc::downgrade(shared))
     }
 
-    /// Opens a stream to a peer, and checks its node id and its cluster id. Returns `None` if its version is too old
-    /// for streams.
+    /// Opens a stream to a peer, and checks its node id and its cluster id.
     ///
     /// # Errors
     /// [`ConnectionError`]: the peer is unreachable at all of its known addresses, or the transport has stopped.
-    pub async fn open_stream(&self, peer: NodeId) -> Result<Option<PeerStream>, ConnectionError> {
+    pub async fn open_stream(&self, peer: NodeId) -> Result<PeerStream, ConnectionError> {
         let shared = self.0.upgrade().ok_or(ConnectionError::NodeStopped)?;
         PeerStream::from_dialed(shared.dial(peer, Lane::Greeting, Purpose::Stream).await?.1)
     }

@@ -7,7 +7,9 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::transport::cancellation::{CancelOnDrop, CancelToken, cancellation};
 
@@ -49,7 +51,7 @@ impl PendingHandshakes {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().expect("nothing panics while it holds the lock")
+        self.0.lock()
     }
 }
 

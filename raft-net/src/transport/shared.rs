@@ -5,8 +5,9 @@
 //! [`Shared::shut_down`] breaks this reference cycle.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use raft_core::configuration::Configuration;
 use raft_core::message::Message;
 use raft_core::rng::Rng;
@@ -158,7 +159,7 @@ impl Shared {
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("nothing panics while it holds the lock")
+        self.state.lock()
     }
 
     pub(crate) fn hello(&self, lane: Lane, receiver: Option<NodeId>) -> Hello {
@@ -260,10 +261,7 @@ impl Shared {
 
     /// The identity of this node, with the protocol versions that it accepts.
     pub(crate) fn opening(&self) -> Opening {
-        let mut opening = self.state().directory.local().opening();
-        let protocol = &mut opening.protocol;
-        protocol.oldest = self.extra.oldest_protocol.clamp(protocol.oldest, protocol.newest);
-        opening
+        self.state().directory.local().opening()
     }
 
     /// Sends an event to the node. Waits while the channel is full.
@@ -372,7 +370,7 @@ impl Shared {
             connectors.follow(configuration);
         }
         let ids = configuration.members().iter().map(|member| member.id);
-        let extra_addresses = ids.map(|id| (id, (self.extra.further_addresses)(configuration, id))).collect();
+        let extra_addresses = ids.map(|id| (id, (self.extra.other_addresses)(configuration, id))).collect();
         let mut state = self.state();
         let removed = state.directory.set_configuration(configuration, extra_addresses);
         self.publish_places(&state);

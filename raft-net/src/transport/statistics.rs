@@ -1,8 +1,9 @@
 //! Network traffic counters for a transport.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use raft_core::metrics::{Counter, Histogram};
 use raft_core::types::NodeId;
 
@@ -52,6 +53,6 @@ impl StatisticsByPeer {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Arc<PeerStatistics>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

@@ -1,5 +1,6 @@
 //! Tests peers whose addresses are outdated, slow to resolve, or taken by other nodes.
 
+use std::assert_matches;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +47,7 @@ async fn a_member_that_has_moved_is_answered_at_its_new_address() {
     let (mut one, mut two) =
         (start_member(&wires, local(1)), start_member(&wires, local_at(2, "new:1", &[])));
     one.send_until_received(2, &mut two, heartbeat(1)).await;
-    assert_eq!(one.transport.peers().open_stream(id(2)).await.unwrap().unwrap().peer.opening.node.id, id(2));
+    assert_eq!(one.transport.peers().open_stream(id(2)).await.unwrap().peer.opening.node.id, id(2));
 }
 
 #[tokio::test(start_paused = true)]
@@ -90,7 +91,7 @@ async fn a_stream_to_the_wrong_node_is_refused_and_a_foreign_caller_is_recorded(
         let (wires, is_foreign) = (Wires::default(), stranger.cluster_id != local(1).cluster_id);
         let (one, stranger) = (start_member(&wires, local(1)), Node::start(&wires, stranger, options()));
         let error = one.transport.peers().open_stream(id(2)).await.unwrap_err();
-        assert!(matches!(error, ConnectionError::Refused(_)), "{error}");
+        assert_matches!(error, ConnectionError::Refused(_));
         let caller = stranger.transport.peers().foreign_caller().map(|last| (last.caller.id, last.expected));
         assert_eq!(caller, is_foreign.then_some((id(1), id(2))));
     }

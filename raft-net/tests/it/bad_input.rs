@@ -1,6 +1,7 @@
 //! Tests remote programs that use another protocol, or that stop in the middle of a message. The node must
 //! close their connections with a specific error. No other connection may be affected.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use raft_core::rng::Rng;
@@ -37,7 +38,7 @@ impl Fixture {
     async fn handshake(&self, lane: Lane) -> RawPeer {
         let (raw, response) =
             RawPeer::handshake(&self.wires, "n1:1", &local(3).hello(lane, Some(id(1)))).await;
-        assert!(matches!(response, AnswerBody::Welcome { .. }), "{response:?}");
+        assert_matches!(response, AnswerBody::Welcome { .. });
         raw
     }
 
@@ -235,7 +236,7 @@ async fn a_new_connection_closes_the_one_that_has_waited_longest_for_its_handsha
     let _newer = connect().await;
     older.write(&Preamble::Peer.bytes()).await;
     older.send(|_, out| local(4).hello(Lane::Control, Some(id(1))).encode(out)).await;
-    assert!(matches!(older.read_answer().await, AnswerBody::Welcome { .. }));
+    assert_matches!(older.read_answer().await, AnswerBody::Welcome { .. });
     identified.send(|encoder, out| encoder.message(&heartbeat(1), out)).await;
     assert_eq!(one.message().await, (3, heartbeat(1)));
 }

@@ -62,5 +62,5 @@ fn write(dir: &TempDir, trusted: &[String], leaf: &Subject, chain: &[String]) ->
 
 fn load(trusted: &[String], leaf: &Subject, chain: &[String]) -> (Tls, TempDir) {
     let dir = tempfile::tempdir().unwrap();
-    (Tls::load_with(write(&dir, trusted, leaf, chain)).unwrap(), dir)
+    (Tls::load(write(&dir, trusted, leaf, chain)).unwrap(), dir)
 }

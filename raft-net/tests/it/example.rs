@@ -6,8 +6,9 @@ use std::process::Command;
 #[test]
 fn the_example_of_two_transports_delivers_a_message_and_an_echo() {
     // `cargo test` builds the examples too, unless an option such as `--test` selects a single target.
-    let example = env::current_exe().unwrap().parent().unwrap().with_file_name("examples").join("echo");
-    assert!(example.is_file(), "build it first: cargo test -p raft-net --no-run");
+    let test = env::current_exe().unwrap();
+    let example = test.ancestors().map(|dir| dir.join("examples").join("echo")).find(|path| path.is_file());
+    let example = example.expect("build it first: cargo test -p raft-net --no-run");
     let result = Command::new(example).output().unwrap();
     let output = String::from_utf8_lossy(&result.stdout);
     assert!(result.status.success(), "{output}{}", String::from_utf8_lossy(&result.stderr));

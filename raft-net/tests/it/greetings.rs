@@ -1,4 +1,5 @@
 //! Tests greetings: connections on which nodes exchange their identities, but no Raft messages.
+use std::assert_matches;
 use std::time::Duration;
 
 use raft_core::transport::Transport;
@@ -31,7 +32,7 @@ async fn two_nodes_without_a_cluster_exchange_their_identities_and_lists_of_peer
     assert!(early.is_err(), "the connection stays: {early:?}");
     assert!(two.events.try_recv().is_err(), "a greeting is no event for the node");
     drop(two);
-    assert!(matches!(wait_for_close(&mut greeting).await, ConnectionError::Closed));
+    assert_matches!(wait_for_close(&mut greeting).await, ConnectionError::Closed);
 }
 
 #[tokio::test(start_paused = true)]
@@ -88,12 +89,12 @@ async fn a_node_that_greets_its_own_address_finds_its_own_id() {
 async fn a_failed_greeting_returns_the_reason_within_its_timeout() {
     let wires = Wires::default();
     let error = greet(&wires, "nowhere:1", &bootstrap_node(1), WAIT_TIMEOUT).await.unwrap_err();
-    assert!(matches!(&error, ConnectionError::Connect { address, .. } if address == "nowhere:1"), "{error}");
+    assert_matches!(&error, ConnectionError::Connect { address, .. } if address == "nowhere:1");
 
     let _silent = wires.network.listen("silent:1");
     let limit = Duration::from_secs(2);
     let error = greet(&wires, "silent:1", &bootstrap_node(1), limit).await.unwrap_err();
-    assert!(matches!(error, ConnectionError::HandshakeTimeout(found) if found == limit), "{error}");
+    assert_matches!(error, ConnectionError::HandshakeTimeout(found) if found == limit);
 
     let mut listener = wires.network.listen("http:1");
     let http_server = tokio::spawn(async move {
@@ -101,7 +102,7 @@ async fn a_failed_greeting_returns_the_reason_within_its_timeout() {
         raw.write(b"HTTP/1.1 400 Bad Request\r\n\r\n").await;
     });
     let error = greet(&wires, "http:1", &bootstrap_node(1), WAIT_TIMEOUT).await.unwrap_err();
-    assert!(matches!(error, ConnectionError::Preamble(_)), "{error}");
+    assert_matches!(error, ConnectionError::Preamble(_));
     http_server.await.unwrap();
 }
 
@@ -113,8 +114,9 @@ async fn open_greetings_never_prevent_a_peer_from_connecting() {
     for bits in 10..200 {
         greetings.push(greet(&wires, "n1:1", &bootstrap_node(bits), WAIT_TIMEOUT).await.unwrap());
     }
-    assert!(
-        matches!(wait_for_close(&mut greetings[0]).await, ConnectionError::Closed),
+    assert_matches!(
+        wait_for_close(&mut greetings[0]).await,
+        ConnectionError::Closed,
         "a new greeting replaces the oldest"
     );
     let (mut peer, _) = RawPeer::handshake(&wires, "n1:1", &local(2).hello(Lane::Control, Some(id(1)))).await;

@@ -1,5 +1,6 @@
 //! Tests keepalives through a buffering proxy. Writes to the proxy succeed, so only the peer can confirm delivery.
 
+use std::assert_matches;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,15 +9,12 @@ use std::time::Duration;
 use async_trait::async_trait;
 use raft_core::transport::{Transport, TransportEvent};
 use raft_net::connector::{BoxStream, Connector};
-use raft_net::handshake::Lane;
 use raft_net::{ConnectionError, NetTransport, greet};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, duplex, split};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::support::{
-    Node, RawPeer, WAIT_TIMEOUT, Wires, append, configuration, heartbeat, id, local, options,
-};
+use crate::support::{Node, WAIT_TIMEOUT, Wires, append, configuration, heartbeat, local, options};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -78,7 +76,7 @@ async fn blackholed_idle_connections_are_replaced_without_reporting_the_peer_gon
         assert_eq!(two.message().await, (1, message));
     }
     while let Ok(event) = one.events.try_recv() {
-        assert!(matches!(event, TransportEvent::Unreachable { .. }), "{event:?}");
+        assert_matches!(event, TransportEvent::Unreachable { .. });
     }
 }
 
@@ -120,23 +118,5 @@ async fn a_blackholed_greeting_times_out() {
     assert!(timeout(WAIT_TIMEOUT, greeting.ended()).await.is_err());
     wires.freeze("n2:1");
     let error = timeout(9 * SECOND, greeting.ended()).await.unwrap();
-    assert!(matches!(error, ConnectionError::Stalled(_)), "{error}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn keepalives_are_disabled_with_an_older_peer() {
-    let wires = Wires::default();
-    let mut listener = wires.network.listen("n2:1");
-    let mut one = Node::start(&wires, local(1), options());
-    one.transport.set_configuration(&configuration(&[local(1), local(2)]));
-    let mut lanes = Vec::new();
-    for _ in 0..2 {
-        let (mut raw, hello) = RawPeer::accept(&mut listener).await;
-        raw.welcome(local(2).hello(hello.body.lane, Some(id(1)))).await;
-        lanes.push(raw);
-    }
-    let (mut caller, _) =
-        RawPeer::handshake(&wires, "n1:1", &local(2).hello(Lane::Control, Some(id(1)))).await;
-    assert!(timeout(WAIT_TIMEOUT / 2, caller.frame()).await.is_err());
-    assert!(one.events.try_recv().is_err());
+    assert_matches!(error, ConnectionError::Stalled(_));
 }

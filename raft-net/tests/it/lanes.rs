@@ -1,4 +1,5 @@
 //! Tests lanes: the separate connections to each peer for control messages and for log entries.
+use std::assert_matches;
 use std::time::Duration;
 
 use raft_core::transport::{SendError, Transport};
@@ -136,7 +137,7 @@ async fn a_newer_connection_from_the_same_node_for_the_same_lane_replaces_the_ol
     let (mut older, _) = RawPeer::handshake(&wires, "n1:1", &hello(Lane::Control)).await;
     let (mut other_lane, _) = RawPeer::handshake(&wires, "n1:1", &hello(Lane::Append)).await;
     let (mut newer, answer) = RawPeer::handshake(&wires, "n1:1", &hello(Lane::Control)).await;
-    assert!(matches!(answer, AnswerBody::Welcome { objection: None, .. }));
+    assert_matches!(answer, AnswerBody::Welcome { objection: None, .. });
     older.closed().await;
     newer.send(|encoder, out| encoder.message(&heartbeat(1), out)).await;
     assert_eq!(one.message().await, (2, heartbeat(1)));
@@ -165,7 +166,9 @@ async fn a_peer_that_stops_reading_uses_bounded_memory_and_delays_no_other_lane(
     let wires = Wires::default();
     let mut listener = wires.network.listen("n2:1");
     let bounds = LaneBounds { messages: 1000, bytes: 200_000 };
-    let mut one = Node::start(&wires, local(1), Options { append: bounds, ..options() });
+    // The raw peer sends no keepalives, so the stall must be noticed before their timeout.
+    let stall_timeout = Duration::from_secs(2);
+    let mut one = Node::start(&wires, local(1), Options { append: bounds, stall_timeout, ..options() });
     one.transport.set_configuration(&configuration(&[local(1), local(2)]));
     let mut lanes = Vec::new();
     for _ in 0..2 {

@@ -6,7 +6,6 @@
 mod addresses;
 mod bad_input;
 mod certificates;
-mod compat;
 mod conformance;
 mod example;
 mod greetings;

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use raft_core::transport::{SendError, Transport, TransportEvent};
 use raft_core::types::ClusterId;
 use raft_net::Local;
@@ -39,7 +41,7 @@ async fn each_connection_to_a_new_node_reports_the_cluster_before_any_message() 
         let (mut raw, _) = RawPeer::handshake(&wires, "n2:1", &local(1).hello(lane, Some(id(2)))).await;
         raw.send(|encoder, out| encoder.message(&append(1, b"payload"), out)).await;
         let first = new.event().await;
-        assert!(matches!(first, TransportEvent::Greeted { cluster_id: CLUSTER }), "{first:?}");
+        assert_matches!(first, TransportEvent::Greeted { cluster_id: CLUSTER });
         assert_eq!(new.message().await, (1, append(1, b"payload")));
     }
 }
@@ -50,14 +52,14 @@ async fn a_node_without_a_cluster_accepts_members_of_only_one_cluster() {
     let mut new = Node::start(&wires, without_cluster(2), options());
     let (_first, answer) =
         RawPeer::handshake(&wires, "n2:1", &local(1).hello(Lane::Control, Some(id(2)))).await;
-    assert!(matches!(answer, AnswerBody::Welcome { .. }), "{answer:?}");
+    assert_matches!(answer, AnswerBody::Welcome { .. });
     let other = Local { cluster_id: Some(ClusterId(0xc2)), ..local(3) };
     let (_second, answer) =
         RawPeer::handshake(&wires, "n2:1", &other.hello(Lane::Control, Some(id(2)))).await;
     let refusal = Refusal::WrongCluster { sender: ClusterId(0xc2), receiver: CLUSTER };
     assert_eq!(answer, AnswerBody::Refused(refusal));
     let event = new.event().await;
-    assert!(matches!(event, TransportEvent::Greeted { cluster_id: CLUSTER }), "{event:?}");
+    assert_matches!(event, TransportEvent::Greeted { cluster_id: CLUSTER });
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,13 +1,12 @@
 //! Tests each reason to refuse a connection. The connecting node must get the reason, and both nodes must log
 //! it once.
 
-use std::sync::Arc;
+use std::assert_matches;
 
 use raft_core::transport::Transport;
 use raft_core::types::ClusterId;
-use raft_net::connector::MemoryNetwork;
 use raft_net::handshake::{Answer, AnswerBody, Lane, ProtocolRange, Refusal};
-use raft_net::{ExtraOptions, Local, NetTransport, greet};
+use raft_net::{Local, greet};
 use tokio::time::sleep;
 
 use crate::support::{
@@ -43,19 +42,37 @@ async fn a_refused_caller_gets_the_reason_and_the_connection_is_closed() {
     ] {
         assert_eq!(handshake_response(caller, target).await, AnswerBody::Refused(refusal));
     }
-    assert!(matches!(handshake_response(local(2), 1).await, AnswerBody::Welcome { .. }));
+    assert_matches!(handshake_response(local(2), 1).await, AnswerBody::Welcome { .. });
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_can_require_a_newer_protocol() {
-    let network = MemoryNetwork::new();
-    let mut extra = ExtraOptions::default();
-    extra.oldest_protocol = 2;
-    let (listener, events) = (Box::new(network.listen("n1:1")), tokio::sync::mpsc::channel(8));
-    let _one =
-        NetTransport::start_with(local(1), options(), extra, Arc::new(network.clone()), listener, events.0);
-    let greeting = greet(&network, "n1:1", &local(2), WAIT_TIMEOUT).await.unwrap();
-    assert_eq!(greeting.hello.opening.protocol, ProtocolRange { oldest: 2, newest: 3 });
+async fn a_peer_without_a_minor_version_is_refused_in_both_directions() {
+    const ADVICE: &str = "runs release 0.1.5 or older: upgrade all nodes to 0.1.9 first";
+    fn old_frame(body: &impl serde::Serialize) -> Vec<u8> {
+        postcard::to_extend(body, b"\x01\0\x03\0\x02\0\0\0\0\0\0\0\x02\0n2".to_vec()).unwrap()
+    }
+    let traces = Traces::record();
+    let wires = Wires::default();
+    let _one = Node::start(&wires, local(1), options());
+    let hello = local(2).hello(Lane::Control, Some(id(1))).body;
+    let mut raw = RawPeer::connect(&wires, "n1:1").await;
+    raw.write(b"RFT\x01").await;
+    raw.send(|_, out| Ok(out.push(&old_frame(&(&hello, 0_u8)), [])?)).await;
+    let AnswerBody::Refused(refusal) = raw.read_answer().await else { panic!("the old peer is accepted") };
+    assert!(refusal.to_string().ends_with("upgrade the sender"), "{refusal}");
+    traces.assert_once(&["incoming connection refused", "n2", ADVICE]);
+
+    let mut listener = wires.network.listen("n2:1");
+    let answer = async {
+        let (mut raw, _) = RawPeer::accept(&mut listener).await;
+        raw.write(b"RFT\x01").await;
+        raw.send(|_, out| Ok(out.push(&old_frame(&AnswerBody::Welcome { hello, objection: None }), [])?))
+            .await;
+        raw
+    };
+    let caller = local(1);
+    let (greeted, _raw) = tokio::join!(greet(&wires, "n2:1", &caller, WAIT_TIMEOUT), answer);
+    assert!(greeted.unwrap_err().to_string().contains(ADVICE));
 }
 
 #[tokio::test(start_paused = true)]
@@ -80,7 +97,7 @@ async fn a_caller_of_another_protocol_version_is_refused_even_if_the_rest_of_its
     raw.send(|_, out| Ok(out.push(head, [])?)).await;
     let answer = raw.read_answer().await;
     let range = |oldest, newest| ProtocolRange { oldest, newest };
-    let refusal = Refusal::Protocol { sender: range(8, 9), receiver: range(1, 3) };
+    let refusal = Refusal::Protocol { sender: range(8, 9), receiver: range(3, 3) };
     assert_eq!(answer, AnswerBody::Refused(refusal));
     traces.assert_once(&["incoming connection refused", "n1", "new (0000000000000007)", "protocol 8 to 9"]);
 }
@@ -100,7 +117,7 @@ async fn a_peer_that_answers_in_another_protocol_version_is_reported() {
     }
     one.wait_for_unreachable(2).await;
     one.wait_for_unreachable(2).await;
-    traces.assert_once(&["peer unreachable", "n1", "n2", "protocol 1 to 3", "4 to 5"]);
+    traces.assert_once(&["peer unreachable", "n1", "n2", "protocol 3", "4 to 5"]);
 }
 
 #[tokio::test(start_paused = true)]

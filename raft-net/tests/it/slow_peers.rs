@@ -1,5 +1,6 @@
 //! Tests peers that are slow or briefly unreachable, but alive.
 
+use std::assert_matches;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,7 +46,7 @@ async fn a_peer_whose_proxy_restarts_is_not_gone_and_is_reconnected_promptly() {
         wires.repair("n2:1");
         sleep(options().backoff.shortest).await;
         while let Ok(event) = one.events.try_recv() {
-            assert!(matches!(event, TransportEvent::Unreachable { .. }), "{event:?}");
+            assert_matches!(event, TransportEvent::Unreachable { .. });
         }
         one.send(2, heartbeat(1));
         assert_eq!(two.message().await, (1, heartbeat(1)));

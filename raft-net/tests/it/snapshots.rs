@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
@@ -196,14 +197,14 @@ async fn a_new_transfer_from_the_same_leader_replaces_the_older_one() {
     older.send_snapshot_message(&SnapshotMessage::Offer(offer.clone())).await;
     let (transfer, _) = wait_for_offer(&mut two, 1).await;
     two.transport.accept_snapshot(transfer, Box::new(Sink::new(&offer)));
-    assert!(matches!(older.snapshot_message().await, SnapshotMessage::Have { .. }));
+    assert_matches!(older.snapshot_message().await, SnapshotMessage::Have { .. });
     let (mut newer, _) = RawPeer::handshake(&wires, "n2:1", &hello).await;
     older.closed().await;
     assert!(!wait_until_received(&mut two).await);
     newer.send_snapshot_message(&SnapshotMessage::Offer(offer.clone())).await;
     let (transfer, _) = wait_for_offer(&mut two, 1).await;
     two.transport.accept_snapshot(transfer, Box::new(Sink::new(&offer)));
-    assert!(matches!(newer.snapshot_message().await, SnapshotMessage::Have { .. }));
+    assert_matches!(newer.snapshot_message().await, SnapshotMessage::Have { .. });
 }
 
 #[tokio::test(start_paused = true)]
@@ -374,7 +375,7 @@ async fn a_corrupted_chunk_is_not_written() {
     let sink = Sink::new(&offer);
     let file = Arc::clone(&sink.received);
     two.transport.accept_snapshot(transfer, Box::new(sink));
-    assert!(matches!(raw.snapshot_message().await, SnapshotMessage::Have { .. }));
+    assert_matches!(raw.snapshot_message().await, SnapshotMessage::Have { .. });
     let message = SnapshotMessage::Chunk { number: 3, bytes: chunk(&offer, 3) };
     raw.send_corrupt(|encoder, out| encoder.snapshot(&message, out)).await;
     assert!(!wait_until_received(&mut two).await);
@@ -391,15 +392,12 @@ async fn the_receiver_sends_keepalives_while_a_chunk_arrives_slowly() {
     raw.send_snapshot_message(&SnapshotMessage::Offer(offer.clone())).await;
     let (transfer, _) = wait_for_offer(&mut two, 1).await;
     two.transport.accept_snapshot(transfer, Box::new(Sink::new(&offer)));
-    assert!(matches!(raw.snapshot_message().await, SnapshotMessage::Have { .. }));
+    assert_matches!(raw.snapshot_message().await, SnapshotMessage::Have { .. });
     let message = SnapshotMessage::Chunk { number: 0, bytes: chunk(&offer, 0) };
     for byte in RawPeer::encoded(|encoder, out| encoder.snapshot(&message, out)) {
         raw.write(&[byte]).await;
         let keepalive = tokio::time::timeout(options().stall_timeout / 2, raw.snapshot_message()).await;
-        assert!(
-            matches!(keepalive, Ok(SnapshotMessage::Working | SnapshotMessage::Credit { .. })),
-            "{keepalive:?}"
-        );
+        assert_matches!(keepalive, Ok(SnapshotMessage::Working | SnapshotMessage::Credit { .. }));
     }
     raw.send_snapshot_message(&SnapshotMessage::Done).await;
     assert!(wait_until_received(&mut two).await);

@@ -12,7 +12,7 @@ use raft_core::snapshot::{ChunkSink, ChunkSource, SnapshotInfo, SnapshotMeta, Sn
 use raft_core::storage::{Sink, SnapshotEvent, SnapshotStore, StoreError};
 use raft_core::testing::SimFs;
 use raft_core::testing::sim_fs::OperationKind;
-use raft_core::testing::snapshot_store_suite::{SnapshotHarness, SnapshotSentence, check_snapshot_store};
+use raft_core::testing::snapshot_store_suite::{SnapshotHarness, SnapshotRule, check_snapshot_store};
 use raft_core::testing::suite::{Crash, SurvivingWrites};
 use raft_snapshot::{Options, SnapshotFiles, SnapshotThread};
 
@@ -183,6 +183,6 @@ fn the_store_meets_the_contract_on_a_simulated_disk() {
 fn the_store_meets_the_contract_on_its_thread_with_a_real_disk() {
     let passed = check_snapshot_store(Threaded::new).unwrap_or_else(|failure| panic!("{failure}"));
     // The suite skips the checks that need a failing disk or a power cut.
-    let skipped = [SnapshotSentence::NothingLost, SnapshotSentence::DurableFirst, SnapshotSentence::Atomic];
+    let skipped = [SnapshotRule::NothingLost, SnapshotRule::DurableFirst, SnapshotRule::Atomic];
     assert_eq!(passed.skipped, skipped);
 }

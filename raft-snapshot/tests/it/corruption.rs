@@ -65,7 +65,9 @@ fn every_flipped_bit_is_detected() {
 fn a_preview_never_returns_a_corrupt_page() {
     let (fs, path) = two_snapshots();
     let intact = fs.contents(&path).unwrap();
-    for preview in [raft_snapshot::preview::<SimFs>, raft_snapshot::preview_pages::<SimFs>] {
+    for preview in
+        [raft_snapshot::internal::preview::<SimFs>, raft_snapshot::internal::preview_pages::<SimFs>]
+    {
         let read = |contents: Vec<u8>| {
             fs.set_contents(&path, contents).unwrap();
             let (_, mut reader) = preview(DIR.as_ref(), &fs, SMALL)?;
@@ -87,9 +89,10 @@ fn a_load_verifies_the_whole_file_so_that_opening_need_not() {
     let (fs, path) = two_snapshots();
     let intact = fs.contents(&path).unwrap();
     // The load reads nothing itself, and the verification must still reach the end.
-    let load = || raft_snapshot::load_newest(DIR.as_ref(), &fs, SMALL, |_| Some(()));
-    let look =
-        |verification| raft_snapshot::SnapshotFiles::look_with(DIR.as_ref(), fs.clone(), SMALL, verification);
+    let load = || raft_snapshot::internal::load_newest(DIR.as_ref(), &fs, SMALL, |_| Some(()));
+    let look = |verification| {
+        raft_snapshot::SnapshotFiles::look_verified(DIR.as_ref(), fs.clone(), SMALL, verification)
+    };
     let expected = look(None).unwrap().latest().cloned();
     let ((), verification) = load().unwrap();
     for offset in 0..intact.len() {

@@ -1,12 +1,14 @@
 //! Tests snapshots that take several reads, on the real file system, where those reads bypass the page cache.
 
+use std::assert_matches;
 use std::fs;
 use std::io::Read;
 use std::path::Path;
 
 use raft_core::fs::StdFs;
 use raft_core::storage::{SnapshotEvent, SnapshotStore};
-use raft_snapshot::{Options, SnapshotThread, load_newest};
+use raft_snapshot::internal::load_newest;
+use raft_snapshot::{Options, SnapshotThread};
 use tempfile::TempDir;
 
 use crate::support::{State, Store, file_name, meta_at, only};
@@ -20,7 +22,7 @@ fn store_with(options: Options, length: usize) -> (TempDir, Store<StdFs>, Vec<u8
     let mut store = Store::try_open(dir.path(), StdFs, options).unwrap();
     store.files.disable_throttling();
     store.files.create(meta_at(20), Box::new(State(state.clone())));
-    assert!(matches!(only(store.run()), SnapshotEvent::Created(_)));
+    assert_matches!(only(store.run()), SnapshotEvent::Created(_));
     (dir, store, state)
 }
 

@@ -1,6 +1,7 @@
 //! Tests with a disk that reports successful fsyncs, but stores wrong bytes. The store must detect the wrong
 //! bytes when it reads the file back.
 
+use std::assert_matches;
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
@@ -164,7 +165,7 @@ fn a_received_snapshot_is_not_finished_if_the_disk_has_other_bytes() {
     let (info, mut source) = remote_snapshot(20);
     let error = transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap_err();
     assert!(error.to_string().contains("BLAKE3"), "{error}");
-    assert!(matches!(store.publish(&info), SnapshotEvent::Failed { received: true, .. }));
+    assert_matches!(store.publish(&info), SnapshotEvent::Failed { received: true, .. });
 }
 
 #[test]

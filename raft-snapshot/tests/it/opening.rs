@@ -1,5 +1,7 @@
 //! Opens directories with files that are corrupt, in a newer format, unfinished, or unrelated to the store.
 
+use std::assert_matches;
+
 use raft_core::fs::{File, Fs, StdFs};
 use raft_core::storage::SnapshotStore;
 use raft_core::testing::SimFs;
@@ -73,16 +75,14 @@ fn look_changes_nothing_and_repair_cleans_up() {
         let indexes: Vec<_> = findings.damaged().iter().map(|damaged| damaged.last.index.0).collect();
         assert_eq!(indexes, [30, 20]);
         for damaged in findings.damaged() {
-            assert!(
-                matches!(damaged.reason.flaw, Flaw::Checksum { found, expected, .. } if found != expected)
-            );
+            assert_matches!(damaged.reason.flaw, Flaw::Checksum { found, expected, .. } if found != expected);
             assert_eq!(damaged.reason.path.as_os_str(), path(&file_name(damaged.last.index.0)).as_str());
             assert_eq!(damaged.set_aside, None);
             assert!(
                 damaged.to_string().ends_with(damaged.advice()) && damaged.advice().contains("an older copy")
             );
         }
-        assert!(matches!(open_error(&fs, SMALL), OpenError::Locked { .. }));
+        assert_matches!(open_error(&fs, SMALL), OpenError::Locked { .. });
     }
     assert_eq!(fs.image(DIR).unwrap(), image);
     let is_sync = |kind| matches!(kind, OperationKind::SyncData | OperationKind::SyncDir);
@@ -145,7 +145,7 @@ fn a_newer_file_is_refused_and_the_directory_is_unchanged() {
         put(&fs, "0000000000000063-0000000000000001.part", vec![1; 10]);
         let image = fs.image(DIR).unwrap();
         let error = open_error(&fs, SMALL);
-        assert!(matches!(error, OpenError::File(_)), "{error}");
+        assert_matches!(error, OpenError::File(_));
         assert!(error.to_string().contains(text) && error.to_string().contains(&newest), "{error}");
         assert_eq!(fs.image(DIR).unwrap(), image);
     }
@@ -203,9 +203,9 @@ fn a_directory_stays_locked_until_the_store_and_all_its_sinks_are_dropped() {
     let mut store = Store::open(&fs);
     let sink = store.sink(&remote_snapshot(20).0);
     let error = open_error(&fs, SMALL);
-    assert!(matches!(&error, OpenError::Locked { path } if path.ends_with("lock")), "{error}");
+    assert_matches!(&error, OpenError::Locked { path } if path.ends_with("lock"));
     drop(store);
-    assert!(matches!(open_error(&fs, SMALL), OpenError::Locked { .. }), "a sink may still write");
+    assert_matches!(open_error(&fs, SMALL), OpenError::Locked { .. }, "a sink may still write");
     drop(sink);
     assert_eq!(Store::open(&fs).latest_index(), 10);
 }
@@ -219,7 +219,7 @@ fn options_out_of_range_are_refused() {
         Options { chunk_bytes: (16 << 20) + 1, ..SMALL },
     ] {
         let fs = disk();
-        assert!(matches!(open_error(&fs, options), OpenError::Options(_)));
+        assert_matches!(open_error(&fs, options), OpenError::Options(_));
         assert_eq!(fs.image("/data").unwrap().len(), 0);
     }
 }
@@ -231,7 +231,7 @@ fn a_failed_sync_or_an_unreadable_file_prevents_opening_and_is_named() {
         let fs = fs.kill();
         fs.fail_sync_at(sync);
         let error = open_error(&fs, SMALL);
-        assert!(matches!(&error, OpenError::Fs(_)), "{error}");
+        assert_matches!(&error, OpenError::Fs(_));
         assert!(error.to_string().contains("cannot sync"), "{error}");
     }
     let fs = disk_with(&[10]);

@@ -1,5 +1,6 @@
 //! Creates snapshots, publishes received ones, removes old ones, and refuses invalid ones.
 
+use std::assert_matches;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -104,7 +105,7 @@ fn a_snapshot_with_the_same_last_entry_replaces_the_newest() {
     let mut store = Store::open(&disk());
     store.create(20);
     store.files.create(meta_at(20), Box::new(State(b"repaired".to_vec())));
-    assert!(matches!(only(store.run()), SnapshotEvent::Created { .. }));
+    assert_matches!(only(store.run()), SnapshotEvent::Created { .. });
     assert_eq!(store.read().unwrap(), b"repaired");
     store.create(30);
     store.create(40);
@@ -116,9 +117,7 @@ fn an_older_snapshot_is_refused() {
     store.create(20);
     for index in [10, 0] {
         let event = store.try_create(index);
-        assert!(
-            matches!(event, SnapshotEvent::Failed { received: false, last, .. } if last == meta_at(index).last)
-        );
+        assert_matches!(event, SnapshotEvent::Failed { received: false, last, .. } if last == meta_at(index).last);
         assert!(
             reason(&event).contains("not newer than the published snapshot of entry 20@2"),
             "{}",
@@ -262,7 +261,7 @@ fn the_oldest_snapshot_is_removed_if_a_new_one_needs_the_space() {
     leave_free(&fs, free);
     store.files.create(meta_at(30), Box::new(State(vec![7; free])));
     let event = only(store.run());
-    assert!(matches!(event, SnapshotEvent::Created(_)), "{event:?}");
+    assert_matches!(event, SnapshotEvent::Created(_));
     assert_eq!(snapshots(&fs), [file_name(30)]);
 }
 
@@ -283,7 +282,7 @@ fn on_a_small_disk_the_older_snapshot_is_removed_before_the_next_one_is_written(
     leave_free(&fs, newest.length as usize);
     store.files.create(meta_at(30), Box::new(AssertsOlderRemoved(fs)));
     let event = only(store.run());
-    assert!(matches!(event, SnapshotEvent::Created(_)), "{event:?}");
+    assert_matches!(event, SnapshotEvent::Created(_));
 }
 
 /// A removed file occupies disk space while a source has it open.
@@ -303,7 +302,7 @@ fn a_full_disk_closes_the_stalled_sources_of_older_snapshots() {
                 transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap_err();
             } else {
                 store.files.create(meta_at(40), Box::new(State(vec![7; 700])));
-                assert!(matches!(only(store.run()), SnapshotEvent::Failed { .. }));
+                assert_matches!(only(store.run()), SnapshotEvent::Failed { .. });
             }
             active.read_chunk(0).unwrap();
         }
@@ -509,7 +508,7 @@ fn the_writer_pauses_for_as_long_as_it_has_worked() {
     let mut store = Store::try_open(DIR, disk(), Options::default()).unwrap();
     store.files.create(meta_at(10), Box::new(Slow));
     let event = only(store.run());
-    assert!(matches!(event, SnapshotEvent::Created(_)), "{event:?}");
+    assert_matches!(event, SnapshotEvent::Created(_));
 }
 
 #[test]
@@ -520,7 +519,7 @@ fn a_full_disk_removes_the_file_of_a_transfer_only_after_the_transfer_has_ended(
     fs.set_capacity(Some(info.length as usize + 200));
     let mut sink = store.sink(&info);
     sink.have().unwrap();
-    assert!(matches!(store.try_create(10), SnapshotEvent::Failed { .. }));
+    assert_matches!(store.try_create(10), SnapshotEvent::Failed { .. });
     drop(sink);
     store.create(10);
     assert_eq!(snapshots(&fs), [file_name(10)]);

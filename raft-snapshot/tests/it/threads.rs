@@ -1,5 +1,6 @@
 //! Tests of the store on its own thread.
 
+use std::assert_matches;
 use std::io;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
@@ -74,9 +75,7 @@ fn the_store_on_a_thread_behaves_like_the_store_without_one() {
     let mut sink = threaded.store().sink(&SnapshotOffer { term: Term(3), info: info.clone() });
     transfer(&info, &mut *source, &mut *sink).unwrap();
     threaded.store().publish(info.clone());
-    assert!(
-        matches!(threaded.events.recv().unwrap(), SnapshotEvent::Published(published) if published == info)
-    );
+    assert_matches!(threaded.events.recv().unwrap(), SnapshotEvent::Published(published) if published == info);
     assert_eq!(threaded.store().latest(), Some(info));
 }
 
@@ -91,7 +90,7 @@ fn after_a_panic_of_a_view_the_thread_continues_with_the_next_job() {
     let mut threaded = Threaded::start();
     threaded.store().create(meta_at(10), Box::new(Panicking));
     assert!(reason(&threaded.events.recv().unwrap()).contains("the view panics"));
-    assert!(matches!(threaded.create(20), SnapshotEvent::Created(_)));
+    assert_matches!(threaded.create(20), SnapshotEvent::Created(_));
 }
 
 #[test]
@@ -108,7 +107,7 @@ fn a_slow_view_delays_no_call_and_too_many_jobs_fail_at_once() {
     release_tx.send(()).unwrap();
     for index in (10..).step_by(10).take(17) {
         let event = threaded.events.recv().unwrap();
-        assert!(matches!(event, SnapshotEvent::Created(info) if info.meta.last.index.0 == index));
+        assert_matches!(event, SnapshotEvent::Created(info) if info.meta.last.index.0 == index);
     }
 }
 
@@ -142,8 +141,6 @@ fn jobs_that_wait_before_the_thread_starts_are_done_first() {
     let mut store = SnapshotThread::spawn(files).unwrap();
     store.create(meta_at(20), Box::new(State(state_at(20))));
     for index in [10, 20] {
-        assert!(
-            matches!(events.recv().unwrap(), SnapshotEvent::Created(info) if info.meta.last.index.0 == index)
-        );
+        assert_matches!(events.recv().unwrap(), SnapshotEvent::Created(info) if info.meta.last.index.0 == index);
     }
 }

@@ -1,12 +1,14 @@
 //! Tests the transfer of snapshots. Chunks may arrive in any order, be missing or be corrupt. The sender's
 //! *offer* (its description of the snapshot) may be invalid or outdated. A transfer may resume or be replaced.
 
-use std::io::ErrorKind;
+use std::assert_matches;
+use std::io::{ErrorKind, Read};
 
 use proptest::prelude::*;
 use raft_core::fs::{File, Fs};
 use raft_core::storage::{SnapshotEvent, SnapshotStore};
 use raft_core::types::{EntryId, LogIndex, Term};
+use raft_snapshot::internal::arriving_body;
 use raft_snapshot::{FileError, Options};
 
 use crate::support::*;
@@ -55,6 +57,32 @@ proptest! {
         transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap();
         prop_assert!(is_published(&store.publish(&info)));
         prop_assert_eq!(store.read().unwrap(), state);
+    }
+
+    #[test]
+    fn an_arriving_body_is_the_state_unless_a_page_is_corrupt_or_missing(
+        page_bytes in 64..300u32,
+        length in 0..1500usize,
+        flawed in any::<prop::sample::Index>(),
+    ) {
+        let options = Options { page_bytes, chunk_bytes: 1 << 20, state_version: 1 };
+        let mut sender = Store::try_open(DIR, disk(), options).unwrap();
+        let state: Vec<u8> = state_at(3).into_iter().cycle().take(length).collect();
+        sender.files.create(meta_at(10), Box::new(State(state.clone())));
+        sender.run();
+        let (info, mut source) = sender.files.source().unwrap();
+        let mut file = source.read_chunk(0).unwrap().to_vec();
+        let read = |file: &[u8]| {
+            let mut body = Vec::new();
+            arriving_body(file, info.length, options).ok()?.read_to_end(&mut body).ok()?;
+            Some(body)
+        };
+        prop_assert_eq!(read(&file), Some(state));
+        let trailer_bytes = 60;
+        let at = flawed.index(file.len() - trailer_bytes);
+        prop_assert_eq!(read(&file[..at]), None);
+        file[at] ^= 1;
+        prop_assert_eq!(read(&file), None);
     }
 }
 
@@ -175,7 +203,7 @@ fn an_offer_that_is_not_newer_is_refused() {
 fn a_snapshot_that_was_not_received_cannot_be_published() {
     let mut store = Store::open(&disk());
     let event = store.publish(&remote_snapshot(10).0);
-    assert!(matches!(event, SnapshotEvent::Failed { received: true, last, .. } if last == meta_at(10).last));
+    assert_matches!(event, SnapshotEvent::Failed { received: true, last, .. } if last == meta_at(10).last);
 }
 
 #[test]
@@ -324,7 +352,7 @@ fn a_finished_snapshot_is_refused_after_a_newer_one_was_published() {
     transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap();
     store.create(20);
     let event = store.publish(&info);
-    assert!(matches!(event, SnapshotEvent::Failed { received: true, .. }));
+    assert_matches!(event, SnapshotEvent::Failed { received: true, .. });
     assert!(reason(&event).contains("not newer"));
     assert_eq!(store.latest_index(), 20);
     drop(store);

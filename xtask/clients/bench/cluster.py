@@ -139,6 +139,14 @@ def kill(process: Process) -> None:
         process.wait()
 
 
+def process_cpu_seconds(pid: int) -> float:
+    """Reads a process's CPU clock, which is finer than the ticks in /proc."""
+    clock = ctypes.c_int()
+    if error := LIBC.clock_getcpuclockid(pid, ctypes.byref(clock)):
+        raise OSError(error, os.strerror(error))
+    return time.clock_gettime(clock.value)
+
+
 class Cluster(Processes):
     """The nodes of a store. Both stores get the same flags.
 
@@ -230,8 +238,7 @@ class Cluster(Processes):
     def cpu_seconds(self) -> float:
         """The user and system time of all nodes since their start."""
         self.check()
-        stats = [pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2] for pid in self.pids()]
-        return sum(int(ticks) for stat in stats for ticks in stat.split()[11:13]) / os.sysconf("SC_CLK_TCK")
+        return sum(map(process_cpu_seconds, self.pids()))
 
     def memory_bytes(self, name: str, field: str) -> int:
         """Reads a size from the status file of a node's process."""

@@ -99,6 +99,8 @@ class Bench:
         self.figures: dict[str, dict[str, list[float]]] = {}
         self.formats: dict[str, Callable[[float], str]] = {}
         self.notes: list[str] = []
+        # The tables of rows that do not fit the main one.
+        self.appendices: list[str] = []
 
     def add(self, title: str, store: str, value: float, form: Callable[[float], str] = duration) -> None:
         print(f"{store}, {title}: {form(value)}", file=sys.stderr)
@@ -114,7 +116,10 @@ class Bench:
             cells = ["-" if value is None else self.formats[title](value) for value in (etcd, kvd)]
             ratio = f"{figure(kvd / etcd)}x" if etcd and kvd else "-"
             lines.append(f"| {title} | {' | '.join(cells)} | {ratio} |")
-        return "\n".join(lines + [""] * bool(self.notes) + [f"* {note}" for note in self.notes])
+        parts = ["\n".join(lines)] if self.figures else []
+        parts += self.appendices
+        parts += ["\n".join(f"* {note}" for note in self.notes)] if self.notes else []
+        return "\n\n".join(parts)
 
     @contextlib.contextmanager
     def clusters(self, *flags: str, http_port: bool = True) -> Iterator[list[Cluster]]:
@@ -326,6 +331,27 @@ class Bench:
                 else:
                     self.add(f"{what}: peak size with history", store.name, result.store_size, megabytes)
 
+    def calls(self) -> None:
+        # Most rows run without grpcio.
+        from bench.calls import measure, summary
+
+        options = self.options
+        costs = [
+            cost for keys in options.keys for cost in measure(self.root, self.stores, keys, options.rounds)
+        ]
+        lines = [
+            "| call | API | keys | etcd CPU time | kvd CPU time | etcd / kvd |",
+            "|---|---|--:|--:|--:|--:|",
+        ]
+        for cost in sorted(costs, key=lambda cost: cost.ratio or 0):
+            etcd = "-" if cost.etcd is None else duration(cost.etcd)
+            ratio = "-" if cost.ratio is None else f"{figure(cost.ratio)}x"
+            lines.append(
+                f"| {cost.call} | {cost.api} | {cost.keys:,} | {etcd} | {duration(cost.kvd)} | {ratio} |"
+            )
+        self.appendices.append("\n".join(lines))
+        self.notes += summary(costs)
+
     def large(self) -> None:
         # Most rows run without grpcio.
         from bench.large_store import measure
@@ -349,6 +375,7 @@ ROWS = {
     "restart": Bench.restart,
     "watchers": Bench.watchers,
     "footprint": Bench.footprint,
+    "calls": Bench.calls,
     "large": Bench.large,
 }
 
@@ -413,6 +440,7 @@ def main() -> int:
     for number in "rounds", "seconds", "megabytes":
         parser.add_argument(f"--{number}", type=int, required=True)
     parser.add_argument("--gigabytes", type=float, required=True)
+    parser.add_argument("--keys", type=int, nargs="+", required=True)
     options = parser.parse_args()
     # Child processes only call exec, so gRPC need not prepare for a fork.
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"

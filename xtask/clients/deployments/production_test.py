@@ -17,9 +17,7 @@ from harness.repository import ROOT
 from harness.virtual_machine import boot, polls
 
 PAGE = (ROOT / "docs/production.md").read_text()
-[CONFIG] = re.findall(r"(?s)```toml\n(.*?)\n```", PAGE)
-CERTIFICATES, START, BACKUP, AUTHENTICATION, DRILL = re.findall(r"(?s)```sh\n(.*?)\n```", PAGE)
-EXPORTS = AUTHENTICATION.split("\nkvctl")[0]
+INIT, START, BACKUP, APPLICATION, DRILL = re.findall(r"(?s)```sh\n(.*?)\n```", PAGE)
 # What every machine has before the page begins: a network, and an operator with SSH access and sudo.
 BASE_SYSTEM = """
 systemctl mask --now etcd containerd timers.target getty.target
@@ -43,7 +41,7 @@ echo '# shipped' > old/etc/kvd/kvd.toml
 dpkg-deb --build old
 sudo dpkg --install old.deb
 """
-# Runs a command in a terminal, and types a password at each prompt. Its argument is the command.
+# Runs a command in a terminal, and types a password at each prompt. Its arguments are the command and the password.
 TYPIST = """
 coproc script --quiet --return --command "$1" /dev/null
 exec 3<&"${COPROC[0]}" 4>&"${COPROC[1]}"
@@ -52,7 +50,7 @@ while IFS= read -r -d : text <&3; do
     printf %s: "$text"
     if [[ $text =~ (assword\\ for\\ [a-z]+|Retype\\ the\\ password)$ ]]; then
         sleep 2
-        echo secret >&4
+        echo "$2" >&4
     fi
 done
 printf %s "$text"
@@ -82,10 +80,10 @@ class Machine:
         command = shlex.quote(f"set -e\n{script}")
         return self.guest.run(f"nsenter --all --target {self.init} runuser --login ops --command {command}")
 
-    def follow(self, block):
+    def follow(self, block, password=""):
         """Runs a block of the page in a terminal."""
         print(f"[{time.strftime('%X')}] {self.name}:\n{block}", flush=True)
-        output = self.run(shlex.join(["bash", "-c", TYPIST, "typist", f"set -e\n{block}"]))
+        output = self.run(shlex.join(["bash", "-c", TYPIST, "typist", f"set -e\n{block}", password]))
         print(output, flush=True)
         return output
 
@@ -102,39 +100,46 @@ def install_on_workstation(workstation):
 
 
 def follow_page(workstation, machines):
-    own, shared = CONFIG.split("\n\n")
-    for number in (1, 2, 3):
-        adapted = own.replace("n1", f"n{number}").replace("10.0.0.1", f"10.0.0.{number}")
-        workstation.run(f"mkdir n{number}")
-        workstation.guest.write(f"{workstation.home}/n{number}/kvd.toml", f"{adapted}\n\n{shared}")
-    workstation.follow(CERTIFICATES)
+    # `init`, `scp` and `apt` for each machine, the backup directory, the user and the write.
+    steps = [
+        len(re.split(r"&&|\n", block.replace("&&\n", "&&"))) for block in (INIT, START, BACKUP, APPLICATION)
+    ]
+    assert steps == [2, 1, 1, 2], f"the page takes more than ten commands: {steps}"
+    workstation.follow(INIT)
     for machine in machines:
         machine.follow(START)
     machines[0].follow(BACKUP)
-    workstation.follow(AUTHENTICATION)
+    # Under emulation, the first election can outlast kvctl's timeout.
+    for _ in polls("the cluster serves"):
+        probe = "kvctl --context prod/root.context user list > /dev/null && echo served"
+        if workstation.run(f"{probe} || true").endswith("served"):
+            break
+    workstation.follow(APPLICATION)
     for _ in polls("the write is in the backup"):
         if "to revision 2 " in machines[1].run("sudo -u kvd kvd snapshot list /mnt/backups/kvd || true"):
             break
-    assert machines[1].follow(DRILL).endswith("hello")
+    password = re.search(r'password = "(.*)"', workstation.run("cat pay.context"))[1]
+    assert machines[1].follow(DRILL, password).endswith("hello")
 
 
 def check_cluster(workstation, machines):
-    report = workstation.follow(f"{EXPORTS}\nkvctl doctor || test $? = 1")
+    report = workstation.follow("kvctl --context prod/root.context doctor || test $? = 1")
     # Emulation is slow, and doctor may say so. Any other line is a note or a real problem.
     expected = "No problem found on 3 nodes|too little CPU time|is slow|are slow"
     headlines = [line for line in report.splitlines() if line and not line.startswith(" ")]
     assert headlines and all(re.search(expected, line) for line in headlines), report
 
-    as_app = "kvctl --tls-cert certs/app.pem --tls-key certs/app-key.pem put other 1"
-    for denied in (as_app, "env -u KV_TLS_CERT -u KV_TLS_KEY kvctl get app/greeting"):
-        assert workstation.run(f"{EXPORTS}\n{denied} || echo exit $?").endswith("exit 7")
+    anonymous = "kvctl -e 10.0.0.1:7101 --tls-ca prod/ca.pem get pay/greeting"
+    for denied in ("kvctl --context pay.context put other 1", anonymous):
+        assert workstation.run(f"{denied} || echo exit $?").endswith("exit 7")
     for machine in machines:
         machine.run("systemctl is-enabled kvd; systemctl is-active kvd")
         assert machine.run("systemctl show -P NRestarts kvd") == "0"
         # The backup must work with the unit's sandbox in force.
         mounts = "sudo findmnt --task $(systemctl show -P MainPID kvd) --noheadings --output VFS-OPTIONS"
         assert machine.run(f"{mounts} --mountpoint /").startswith("ro,")
-        assert machine.run("stat --format '%U %G %a' /etc/kvd/*-key.pem") == "root kvd 640"
+        assert machine.run("stat --format '%U %G %a' /etc/kvd/kvd.toml") == "root kvd 640"
+        machine.run("test ! -e kvd.toml")
 
 
 def main(package, installed):

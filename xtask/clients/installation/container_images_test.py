@@ -44,7 +44,7 @@ def is_healthy(container):
 
 
 def own_image(scratch):
-    single, [compose], [on_machine], _ = manual("install.md", "In containers")
+    single, [compose], [init, secure], [on_machine] = manual("install.md", "In containers")
     for command in single:
         run(command)
     run(f"echo secret | docker exec -i {OWN} kvctl user add root --role root --timeout 60s")
@@ -60,24 +60,34 @@ def own_image(scratch):
     assert "other" in run(f"docker exec {OWN} kvctl member list")
     run(f"docker rm --force --volumes {OWN}")
 
-    run(on_machine)
+    site = scratch / "site"
+    run(f"{PROGRAMS}/kvd init {site} 10.0.0.1 10.0.0.2 10.0.0.3 && chmod -R a+rX {site}")
+    run(on_machine.replace("-v /etc/kvd:", f"-v {site}:"))
     soon(f"docker logs {OWN} 2>&1 | grep 'waiting: the node listed as 10.0.0.2:7201'")
+    run(f"docker exec {OWN} kvctl health")
     assert attempt(f"docker exec {OWN} kvctl health --ready").returncode == 5
     run(f"docker rm --force {OWN}")
 
+    run(f"cd {scratch} && {PROGRAMS}/{init.removesuffix(' &&')}")
+    with_compose(scratch, compose, "compose.yaml", "")
+    secure = secure.replace("$PWD", str(scratch))
+    with_compose(scratch, secure, "compose.secure.yaml", f"--context {scratch}/prod/root.context")
+
+
+def with_compose(scratch, command, file, login):
     # The copy of the file has the image of this test, and lets the system choose the ports.
-    text = private((ROOT / "kv-service/deploy/compose.yaml").read_text()).replace("../..", str(ROOT))
-    (scratch / "compose.yaml").write_text(re.sub(r"127.0.0.1:710\d:", "127.0.0.1::", text))
-    compose = compose.replace("kv-service/deploy", str(scratch)).removesuffix(" up -d")
+    text = private((ROOT / "kv-service/deploy" / file).read_text()).replace("../..", str(ROOT))
+    (scratch / file).write_text(re.sub(r"127.0.0.1:710\d:", "127.0.0.1::", text))
+    compose = command.replace("kv-service/deploy", str(scratch)).removesuffix(" up -d")
     if attempt("docker compose version").returncode != 0:
         compose = compose.replace("docker compose", "docker-compose")
     try:
-        three_nodes(compose)
+        three_nodes(compose, login)
     finally:
         run(f"{compose} down --volumes --timeout 1")
 
 
-def three_nodes(compose):
+def three_nodes(compose, login):
     def container(name):
         return run(f"{compose} ps -q {name}")
 
@@ -97,7 +107,7 @@ def three_nodes(compose):
     ids = re.findall(r"\b[0-9a-f]{16}\b", members)
     assert len(set(ids)) == 3 and all(id in run(f"docker exec {n2} kvctl member list") for id in ids)
     # A client on the host reaches no advertised address.
-    run(f"{PROGRAMS}/kvctl -e {run(f'{compose} port n2 7101')} --timeout 60s put d 4")
+    run(f"{PROGRAMS}/kvctl {login} -e {run(f'{compose} port n2 7101')} --timeout 60s put d 4")
 
 
 class Container:

@@ -16,7 +16,7 @@ use crate::{parallel, workspace};
 const MAX_SEEDS: u64 = 10_000;
 
 /// The document with the results of an earlier run, relative to the workspace root.
-const TABLE: &str = "docs/seeded-bugs.md";
+const TABLE: &str = "xtask/seeded-bugs.md";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -29,7 +29,7 @@ pub(crate) struct Args {
     /// Write the table to this file, in Markdown
     #[arg(long, value_name = "FILE", conflicts_with_all = ["quick", "only"])]
     table: Option<PathBuf>,
-    /// Try the seeds recorded in docs/seeded-bugs.md first
+    /// Try the seeds recorded in xtask/seeded-bugs.md first
     #[arg(long)]
     quick: bool,
     /// Plant the bugs of kv-service and raft-net instead, and run whole nodes, replicas or the rollback planner
@@ -40,57 +40,13 @@ pub(crate) struct Args {
 const INTRODUCTION: &str = "\
 # Seeded bugs, and the checks that detect them
 
-`cargo xtask bugs --table docs/seeded-bugs.md` creates this table. The command fails if no check detects a bug.
-
-The files `tests/seeded-bugs.txt` of raft-core, raft-log and raft-snapshot describe the bugs. The command plants one bug at a time. The
-simulator then runs seeds from 0 on until a check fails. If the bug is in a store, the simulation uses the real stores.
+`cargo xtask bugs --table xtask/seeded-bugs.md` writes this table, and `--quick` tries its seeds first.
 
 * *Noticed by* is the rule that was broken, see `raft_core::testing::rules::Rule`.
-* *Seeds* is the number of seeds that the simulator ran to detect the bug.
+* *Seeds* is the number of seeds, from 0 on, that the simulator ran to detect the bug. For a bug in a store, it uses the real stores.
 * *Steps* is the length of the shortest execution that breaks a rule. `cargo xtask explore` finds it for some bugs. Most others need
   leases, snapshots, corruption or time, which the exploration does not cover.
 
-";
-
-/// Follows the table. It has no seeds, because runs in real time do not repeat exactly.
-const SERVICE_SECTIONS: &str = "
-## The library's replicas
-
-`cargo xtask bugs --service` plants the bugs in `kv-service/tests/seeded-bugs.txt`. The
-[fault test of `Replica`](evidence.md#the-librarys-replicas) must detect those in `kv-service/src/replica`, and the whole-node simulation those outside it and `rollback`.
-
-| bug | effect | noticed by |
-|---|---|---|
-| replica-appends-resent-command | The leader appends a forwarded command again when its response was lost. | ExactlyOnce |
-| replica-follower-skips-barrier | A follower serves a linearizable read from its own state. | Linearizable |
-| replica-refuses-command-in-doubt | `execute` returns a definite error for a command that may commit. | NeverApplied |
-
-## The rollback planner
-
-The planner's [exhaustive test](evidence.md#the-rollback-planner) must detect the bugs in `kv-service/src/rollback`.
-
-| bug | effect | noticed by |
-|---|---|---|
-| rollback-replaces-newer-log | A member installs stale exports over its newer log. | NoLostWrite |
-| rollback-overlooks-local-cluster | A member that has served alone is told to be replaced. | SafeAdvice |
-
-## Reads after a restart
-
-The bug `restarted-member-serves-old-state` lets a member answer serializable reads before it has caught up, as release 0.1.8 does. The
-whole-node simulation reports it as MonotonicReads. Chaos fails with `a node went back in time`, both with that release and with the bug.
-The first command below also builds a `kvd` that contains the bugs. The first chaos run passes, and the second fails:
-
-```sh
-cargo xtask bugs --service --only restarted-member-serves-old-state &&
-  cargo xtask chaos --tested --kinds kill-all --seconds 30 &&
-  cp target/debug/kvctl target/seeded-service &&
-  SEEDED_BUG=restarted-member-serves-old-state KVD=target/seeded-service/kvd target/debug/examples/chaos --kinds kill-all --seconds 30
-```
-
-## Watch headers
-
-The bug `header-names-newest-revision` puts a later revision in the header of an event response, so a watcher that resumes after the header
-skips events: the whole-node simulation reports ExactEvents or TrueProgress, and chaos fails with `missed revision`.
 ";
 
 /// The results for one bug.
@@ -136,7 +92,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         print!("{}", render_table(&results));
     }
     if let Some(path) = &args.table {
-        let table = format!("{INTRODUCTION}{}{SERVICE_SECTIONS}", render_table(&results));
+        let table = format!("{INTRODUCTION}{}", render_table(&results));
         std::fs::write(path, table).with_context(|| format!("cannot write {}", path.display()))?;
     }
     for BugResult { planted: PlantedBug { bug, .. }, detection, .. } in &missed {

@@ -4,7 +4,7 @@
 
 mod database;
 mod recipes;
-mod released;
+pub(super) mod released;
 mod sqlite_cluster;
 
 use std::collections::BTreeSet;
@@ -83,7 +83,7 @@ pub(crate) fn run() -> Result<ExitCode> {
 }
 
 /// Extracts the Markdown code blocks whose info string is `label`.
-fn code_blocks<'a>(text: &'a str, label: &str) -> Vec<&'a str> {
+pub(super) fn code_blocks<'a>(text: &'a str, label: &str) -> Vec<&'a str> {
     let blocks = text.split("```").skip(1).step_by(2);
     blocks.filter_map(|block| block.strip_prefix(label)?.strip_prefix('\n')).collect()
 }
@@ -178,7 +178,7 @@ fn test_failover(bank: &Crate) -> Result<()> {
 }
 
 /// Inserts the guide's additional code blocks (recipes, backup and disaster recovery) into the example `program`.
-fn with_production_snippets(program: &str, guide: &str) -> Result<String> {
+pub(super) fn with_production_snippets(program: &str, guide: &str) -> Result<String> {
     let mut program = program.to_owned();
     // Each block goes before the first line that contains its anchor.
     for (label, anchor) in [("rust in the match", " _ => "), ("rust before the start", "Bank::default()")] {

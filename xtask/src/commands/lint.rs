@@ -1,10 +1,10 @@
-//! `lint`: runs rustfmt, tidy, clippy, the API check and rustdoc, or checks each cargo feature on its own.
+//! `lint`: runs rustfmt, tidy, clippy and rustdoc, or checks each cargo feature on its own.
 
 use std::process::ExitCode;
 
 use anyhow::Result;
 
-use super::{api, tidy};
+use super::tidy;
 use crate::command;
 use crate::workspace::{self, Package};
 
@@ -26,11 +26,6 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     }
     let clippy = ["clippy", "--workspace", "--all-targets", "--all-features", "--", "-D", "warnings"];
     command::run(&mut workspace::cargo(clippy))?;
-    // Run the API check before `cargo doc`. The check also runs rustdoc, which would make cargo delete the HTML pages
-    // that `cargo doc` has generated.
-    if api::run(&api::Args::default())? != ExitCode::SUCCESS {
-        return Ok(ExitCode::FAILURE);
-    }
     let mut doc = workspace::cargo(["doc", "--workspace", "--no-deps", "--all-features"]);
     command::run(doc.env("RUSTDOCFLAGS", "-D warnings"))?;
     Ok(ExitCode::SUCCESS)

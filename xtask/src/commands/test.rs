@@ -4,6 +4,7 @@
 //! `output` prints the summary.
 
 mod output;
+mod released_programs;
 mod runner;
 mod suite;
 
@@ -33,7 +34,7 @@ pub(crate) struct Args {
     /// Test only this crate; can be repeated
     #[arg(short = 'p', long = "package", value_name = "CRATE")]
     crates: Vec<String>,
-    /// Also run the ignored tests and the simulations, in an optimised build
+    /// Also run the ignored tests, the simulations and the last release's programs, in an optimised build
     #[arg(long)]
     slow: bool,
     #[command(flatten)]
@@ -109,6 +110,13 @@ fn test_workspace(args: &Args) -> Result<ExitCode> {
     fs::write(&binary_list, "").with_context(|| format!("cannot write {}", binary_list.display()))?;
     cargo.args(&args.arguments).env("TEST_PROGRAMS", &binary_list);
     let mut summary = Summary::default();
+    if args.slow && released_programs::are_available() {
+        released_programs::write(&scratch)?;
+        cargo.env("RELEASED_PROGRAMS", &*scratch);
+    } else if args.slow {
+        let reason = "the git history lacks the last release".to_owned();
+        summary.add("the released programs", Outcome::Skipped(vec![reason]));
+    }
     summary.run_cargo(cargo)?;
     let mut tests = runner::list(&fs::read_to_string(&binary_list)?)?;
     if args.has_argument("--list") {

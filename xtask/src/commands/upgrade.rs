@@ -60,15 +60,12 @@ pub(crate) fn run(from: Release, new: &Path) -> Result<ExitCode> {
     let bin_dirs = BinDirs { old: &release::build(from.commit(), &dir)?, new };
     let with_log_hint = |what: &str| format!("{what} (logs in {})", command::display_path(&dir));
     test(&dir, bin_dirs).with_context(|| with_log_hint("upgrade"))?;
-    trial::test(&dir, from, bin_dirs, CliMode::Kvd)
+    trial::test(&dir, bin_dirs, CliMode::Kvd)
         .with_context(|| with_log_hint("the --upgrade-trial test failed with `kvd run`"))?;
-    if from.supports_etcd_flags() {
-        trial::test(&dir, from, bin_dirs, CliMode::Etcd)
-            .with_context(|| with_log_hint("the --upgrade-trial test failed with `kvd etcd`"))?;
-        trial::test_new_directories(&dir, from, bin_dirs).with_context(|| {
-            with_log_hint("the test of new data directories created by `kvd etcd` failed")
-        })?;
-    }
+    trial::test(&dir, bin_dirs, CliMode::Etcd)
+        .with_context(|| with_log_hint("the --upgrade-trial test failed with `kvd etcd`"))?;
+    trial::test_new_directories(&dir, from, bin_dirs)
+        .with_context(|| with_log_hint("the test of new data directories created by `kvd etcd` failed"))?;
     println!("tests passed: upgrade from {0}, and rollback to {0} during a trial upgrade", from.commit());
     Ok(ExitCode::SUCCESS)
 }

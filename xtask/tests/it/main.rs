@@ -3,7 +3,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-mod api;
 mod cluster;
 mod help;
 mod tidy;

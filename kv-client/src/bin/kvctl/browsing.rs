@@ -4,11 +4,11 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use futures_util::FutureExt;
 use futures_util::future::select_ok;
 use hyper::StatusCode;
-use kv_client::browsing::{Page, Preview};
+use kv_client::internal::browsing::{Page, Preview};
 use kv_client::protocol::Consistency;
 use kv_client::{Cause, Client, Connector, Error};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
@@ -139,10 +139,6 @@ impl<'a> Reader<'a> {
                 Err(error) => error,
             };
             match error.downcast_ref().map(|refused: &Refused| refused.status) {
-                Some(StatusCode::NOT_FOUND) => bail!(
-                    "{node} runs a kvd release older than 0.1.5: upgrade the node, or use kvctl get --prefix and \
-                     watch --rev"
-                ),
                 Some(status) if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS => {
                     return Err(error);
                 }

@@ -109,6 +109,10 @@ pub(crate) enum Command {
     /// Enable or disable authentication
     #[command(subcommand)]
     Auth(access::AuthCommand),
+    /// Print the --context as etcdctl's environment variables, password included
+    ///
+    /// To use them, run: eval "$(kvctl --context FILE env)"
+    Env,
     /// Create a CA, and node and client certificates for mutual TLS
     #[command(subcommand)]
     Cert(cert::CertCommand),
@@ -152,9 +156,28 @@ impl Command {
             | Self::User(_)
             | Self::Role(_)
             | Self::Auth(_)
+            | Self::Env
             | Self::Cert(_)
             | Self::Snapshot(_)
             | Self::Bench(_) => false,
         }
+    }
+
+    /// The key, prefix or lock that the command names, if there is only one.
+    pub(crate) fn key(&self) -> Option<&[u8]> {
+        Some(match self {
+            Self::Get(args) => &args.key.0,
+            Self::History(args) => &args.key.0,
+            Self::Put(args) => &args.key.0,
+            Self::Del(args) => &args.key.as_ref()?.0,
+            Self::Append(args) => &args.key.0,
+            Self::Incr(args) => &args.key.0,
+            Self::Cas(args) => &args.key.0,
+            Self::Watch(args) => &args.key.0,
+            Self::Export(args) => &args.prefix.0,
+            Self::Lock(args) => args.name.as_encoded_bytes(),
+            Self::Elect(args) => args.name.as_encoded_bytes(),
+            _ => return None,
+        })
     }
 }

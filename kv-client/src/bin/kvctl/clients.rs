@@ -55,7 +55,7 @@ pub(crate) fn connector(args: &TlsArgs) -> Result<Arc<dyn Connector>> {
         options.servers = servers;
         options.accepts_simple_certificates = true;
     }
-    Ok(Arc::new(TlsConnector::new(TcpConnector, Arc::new(Tls::load_with(options)?))))
+    Ok(Arc::new(TlsConnector::new(TcpConnector, Arc::new(Tls::load(options)?))))
 }
 
 /// Closes the sessions of these clients. A failure is harmless and not reported, because the cluster removes

@@ -3,6 +3,7 @@
 pub(crate) mod access;
 pub(crate) mod bench;
 pub(crate) mod cert;
+pub(crate) mod context;
 pub(crate) mod doctor;
 pub(crate) mod export;
 pub(crate) mod health;

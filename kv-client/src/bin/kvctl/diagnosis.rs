@@ -6,8 +6,8 @@ mod survey;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 
-use kv_client::escape::printable;
-use kv_client::protocol::{HelloRefusal, NodeProblem, NodeReport, NodeStatus, Refusal, Role, Severity};
+use kv_client::internal::escape::printable;
+use kv_client::protocol::{HelloRefusal, NodeStatus, Refusal, Role, Severity};
 use kv_client::tls::NODE_NAME;
 use kv_client::{Cause, Client, Error, NodeError, Problem};
 
@@ -22,8 +22,6 @@ pub(crate) struct StatusResult {
     /// The address that was queried.
     pub(crate) address: String,
     pub(crate) status: Result<NodeStatus, NodeError>,
-    pub(crate) problems: Vec<NodeProblem>,
-    pub(crate) plaintext_urls: Vec<String>,
     pub(crate) reachability: Reachability,
     /// Whether the request timed out, although the node responds to a client that does not log in.
     pub(crate) is_login_slow: bool,
@@ -32,14 +30,10 @@ pub(crate) struct StatusResult {
 impl StatusResult {
     pub(crate) fn new(
         address: String,
-        report: Result<NodeReport, NodeError>,
+        status: Result<NodeStatus, NodeError>,
         reachability: Reachability,
     ) -> Self {
-        let (status, problems, plaintext_urls) = match report {
-            Ok(report) => (Ok(report.status), report.problems, report.plaintext_urls),
-            Err(error) => (Err(error), Vec::new(), Vec::new()),
-        };
-        Self { address, status, problems, plaintext_urls, reachability, is_login_slow: false }
+        Self { address, status, reachability, is_login_slow: false }
     }
 }
 
@@ -191,7 +185,7 @@ pub(crate) fn remedy(nodes: &[StatusResult]) -> String {
     };
     let problem = nodes.iter().find_map(|node| {
         let status = node.status.as_ref().ok().filter(is_relevant)?;
-        let error = node.problems.iter().find(|problem| problem.severity == Severity::Error)?;
+        let error = status.problems.iter().find(|problem| problem.severity == Severity::Error)?;
         Some((&status.name, &error.message))
     });
     match (problem, leader) {

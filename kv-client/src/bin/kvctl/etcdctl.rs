@@ -5,7 +5,7 @@ use std::ffi::OsString;
 
 use clap::Command;
 use kv_client::command::Secret;
-use kv_client::input::arguments::{trim, without_return};
+use kv_client::internal::input::arguments::{trim, without_return};
 use kv_client::protocol::Credentials;
 use kv_client::tls::Servers;
 
@@ -31,6 +31,7 @@ pub(crate) fn with_env_vars(command: Command) -> Command {
         ("endpoints", "ETCDCTL_ENDPOINTS"),
     ];
     let command = command
+        .mut_arg("context", |flag| flag.env(None::<&str>))
         .mut_arg("endpoints", |flag| flag.default_value("127.0.0.1:2379").value_parser(parse_url))
         .mut_arg("tls_ca", |flag| flag.alias("cacert"))
         .mut_arg("tls_cert", |flag| flag.alias("cert"))
@@ -43,6 +44,9 @@ pub(crate) fn with_env_vars(command: Command) -> Command {
 
 /// Derives the TLS settings and credentials from the parsed options, as `etcdctl` does.
 pub(crate) fn resolve_settings(global: &mut Global) -> Result<(), &'static str> {
+    if global.context.is_some() {
+        return Err("--context and --etcdctl each name a cluster: use only one of them");
+    }
     let has_scheme = |scheme: &str| global.endpoints.iter().any(|url| url.starts_with(scheme));
     let wants_tls = SCHEMES.iter().any(|(secure, _)| has_scheme(secure));
     let wants_plain = has_scheme("http://");

@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use kv_client::command::AccessError;
-use kv_client::escape::printable;
+use kv_client::internal::escape::printable;
 use kv_client::protocol::{ChangeRefusal, HelloRefusal, MoveRefusal, Refusal};
 use kv_client::{Cause, Error, Problem, Rejection};
 
@@ -197,6 +197,12 @@ pub(crate) fn is_timeout(error: &anyhow::Error) -> bool {
         )
     };
     find::<NoLeader>(error).is_some() || find::<Error>(error).is_some_and(timed_out)
+}
+
+/// Whether a node has denied the request, and the command has no hints of its own.
+pub(crate) fn is_denied(error: &anyhow::Error) -> bool {
+    let Some(Error::NotApplied(Cause::Refused(refused))) = find::<Error>(error) else { return false };
+    matches!(refused.problem, Problem::Refused(Refusal::Access(AccessError::Denied))) && !error.is::<Hints>()
 }
 
 /// The address to which the command was still connecting when it timed out.

@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal};
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
-use kv_client::input::arguments::innermost;
+use kv_client::internal::input::arguments::innermost;
 
 use crate::format::Format;
 
@@ -52,7 +52,7 @@ pub(crate) fn warnings(matches: &ArgMatches) -> Vec<String> {
             warn(is_json, "--output json", only_text);
         }
         "export" => warn(output == Some(Format::Table), "--output table", "on an export, which is JSON"),
-        "doctor" | "health" | "cert" | "lock" | "snapshot" => warn(is_json, "--output json", only_text),
+        "cert" | "lock" | "snapshot" => warn(is_json, "--output json", only_text),
         "shell" => warn(has("keep_going") && io::stdin().is_terminal(), "--keep-going", "on a terminal"),
         _ => {}
     }

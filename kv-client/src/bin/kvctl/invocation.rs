@@ -6,14 +6,15 @@ use std::os::unix::ffi::OsStrExt;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches};
-use kv_client::escape::shell_bytes;
-use kv_client::input::arguments::{items, without_return};
+use kv_client::internal::escape::shell_bytes;
+use kv_client::internal::input::arguments::{items, without_return};
 use kv_client::tls::Servers;
 
 use crate::options::{Global, parse_endpoint};
 
 const SWITCHES: [&str; 3] = ["etcdctl", "endpoints_only", "tls_verify_host"];
-const OPTIONS: [&str; 7] = ["endpoints", "tls_ca", "tls_cert", "tls_key", "user", "password_file", "timeout"];
+const OPTIONS: [&str; 8] =
+    ["context", "endpoints", "tls_ca", "tls_cert", "tls_key", "user", "password_file", "timeout"];
 
 /// Returns `kvctl` with the connection options, quoted for a shell. Environment variables become flags, because they
 /// may have been set for one command only.
@@ -48,7 +49,7 @@ pub(crate) fn repeatable(option: Arg) -> Arg {
 pub(crate) fn check_address_lists(args: &[OsString]) -> Result<(), String> {
     let words: Vec<_> =
         args.iter().take_while(|word| *word != "--").map(|word| word.to_string_lossy()).collect();
-    for names in [&["--endpoints", "-e"][..], &["--from-etcd"]] {
+    for names in [&["--endpoints", "-e"][..], &["--from-etcd"], &["--context"]] {
         let mut lists = Vec::new();
         for (index, word) in words.iter().enumerate() {
             match names.iter().find_map(|name| word.strip_prefix(name)) {
@@ -59,8 +60,9 @@ pub(crate) fn check_address_lists(args: &[OsString]) -> Result<(), String> {
             }
         }
         if let Some(other) = lists.iter().find(|list| addresses(list) != addresses(lists[0])) {
+            let expected = if names[0] == "--context" { "one file" } else { "one comma-separated list" };
             return Err(format!(
-                "{} is given twice, as {:?} and as {other:?}: give one comma-separated list, and check whether an \
+                "{} is given twice, as {:?} and as {other:?}: give {expected}, and check whether an \
                  alias adds the other",
                 names[0], lists[0]
             ));
@@ -85,7 +87,7 @@ pub(crate) fn keep_password(user: &mut String, args: &[OsString]) {
     }
 }
 
-/// Like [`kv_client::escape::shell_option`], for a value that need not be UTF-8.
+/// Like [`kv_client::internal::escape::shell_option`], for a value that need not be UTF-8.
 pub(crate) fn option(name: &str, value: impl AsRef<[u8]>) -> String {
     let value = value.as_ref();
     let separator = if value.starts_with(b"-") { '=' } else { ' ' };

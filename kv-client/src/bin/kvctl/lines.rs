@@ -2,7 +2,7 @@
 
 use std::io;
 
-use kv_client::input::text::Decoder;
+use kv_client::internal::input::text::Decoder;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt};
 
 /// A reader that returns each line as soon as the line is complete.
@@ -22,7 +22,7 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
     }
 
     /// Returns the next line including its newline, or an empty slice at EOF. A line longer than `max_bytes` bytes may be
-    /// returned incomplete.
+    /// returned incomplete. Malformed text ends the input with a byte that is not UTF-8, which callers must reject.
     pub(crate) async fn next(&mut self, max_bytes: usize) -> io::Result<&[u8]> {
         let mut searched = 0;
         let length = loop {
@@ -37,11 +37,16 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
             self.text.drain(..self.start);
             self.start = 0;
             let chunk = self.input.fill_buf().await?;
-            self.decoder.push(chunk, &mut self.text)?;
+            let mut decoded = String::new();
+            let is_malformed = self.decoder.push(chunk, &mut decoded).is_err();
+            self.text.extend_from_slice(decoded.as_bytes());
+            if is_malformed {
+                self.text.push(0xff);
+            }
             let read = chunk.len();
             self.input.consume(read);
             self.bytes_read += read as u64;
-            self.at_eof = read == 0;
+            self.at_eof = read == 0 || is_malformed;
         };
         self.start += length;
         Ok(&self.text[self.start - length..self.start])

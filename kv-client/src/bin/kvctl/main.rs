@@ -15,11 +15,12 @@ macro_rules! say {
 
 mod atomic_file;
 mod backing;
+mod backup_reader;
 mod browsing;
 mod cli;
 mod clients;
+mod command_line;
 mod commands;
-mod compat;
 mod diagnosis;
 mod etcdctl;
 mod exit;
@@ -47,19 +48,33 @@ use clap::CommandFactory;
 use kv_client::{format, jsonl, manual};
 
 use crate::cli::{Cli, Command, Program};
+use crate::commands::{cert, context};
 use crate::options::Global;
 
 fn main() -> ExitCode {
-    let Cli { mut global, program } = compat::parse(std::env::args_os().collect());
-    if matches!(program, Program::Command(Command::Health(_))) {
-        global.login.user = None;
-    }
-    let result = global.login.read_password().and_then(|()| match program {
-        Program::Command(command) => run_once(&global, command),
-        Program::Shell(args) => shell::shell(global, args),
+    let Cli { global, program } = command_line::parse(std::env::args_os().collect());
+    execute(global, program).unwrap_or_else(|error| exit::report(&error, None)).into()
+}
+
+fn execute(mut global: Global, program: Program) -> Result<u8> {
+    match program {
+        // These two open no connection, so they must not depend on its files.
         Program::Manual { dir } => Ok(manual::write(&Cli::command(), &dir).map(|()| 0)?),
-    });
-    result.unwrap_or_else(|error| exit::report(&error, None)).into()
+        Program::Command(Command::Cert(command)) => cert::cert(command).map(|()| 0),
+        Program::Command(command) => {
+            context::apply(&mut global)?;
+            if matches!(command, Command::Health(_)) {
+                global.login.user = None;
+            }
+            global.login.read_password()?;
+            run_once(&global, command)
+        }
+        Program::Shell(args) => {
+            context::apply(&mut global)?;
+            global.login.read_password()?;
+            shell::shell(global, args)
+        }
+    }
 }
 
 /// Runs one command outside the shell, on a single-threaded runtime. Returns the exit code.

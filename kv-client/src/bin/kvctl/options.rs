@@ -1,12 +1,11 @@
 //! Options shared by many commands: connection, TLS, authentication, read consistency and the shell.
 
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use kv_client::ReadOptions;
-use kv_client::input::arguments::{trim, without_return};
+use kv_client::internal::input::arguments::{trim, without_return};
 use kv_client::protocol::Credentials;
 use kv_client::tls::Servers;
 use raft_net::connector::UNIX_PREFIX;
@@ -19,6 +18,10 @@ pub(crate) const MIN_GRACE: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Connection and output")]
 pub(crate) struct Global {
+    /// Context file with the endpoints, the CA and a login, from kvd init or kvctl user add --save. Other options
+    /// override its values
+    #[arg(long, global = true, env = "KV_CONTEXT", value_name = "FILE")]
+    pub(crate) context: Option<PathBuf>,
     /// Comma-separated client addresses of the nodes; one reachable node is enough
     #[arg(
         short,
@@ -59,6 +62,9 @@ pub(crate) struct Global {
         value_name = "FORMAT"
     )]
     pub(crate) output: Option<format::Format>,
+    /// Whether `endpoints` comes from an option or a variable, rather than from the default.
+    #[arg(skip)]
+    pub(crate) has_endpoints: bool,
     /// Set when the command runs inside `kvctl shell`.
     #[arg(skip)]
     pub(crate) shell: Option<ShellArgs>,
@@ -109,7 +115,7 @@ pub(crate) fn parse_endpoint(text: &str) -> Result<String, &'static str> {
         return Err("expected HOST:PORT; separate multiple addresses with commas");
     }
     if text.is_empty() {
-        // `compat::parse` removes empty entries from the list.
+        // `command_line::parse` removes empty entries from the list.
         return Ok(String::new());
     }
     if text.strip_prefix(UNIX_PREFIX).is_some_and(|path| !path.is_empty()) {
@@ -125,7 +131,7 @@ pub(crate) fn parse_endpoint(text: &str) -> Result<String, &'static str> {
     }
 }
 
-fn parse_user(text: &str) -> Result<String, Infallible> {
+fn parse_user(text: &str) -> Result<String, !> {
     Ok(without_return(text))
 }
 
@@ -139,7 +145,7 @@ pub(crate) struct TlsArgs {
     #[arg(long, global = true, env = "KV_TLS_CERT", value_name = "FILE")]
     pub(crate) tls_cert: Option<PathBuf>,
     /// Private key (PEM) for --tls-cert
-    #[arg(long, global = true, env = "KV_TLS_KEY", value_name = "FILE")]
+    #[arg(long, global = true, env = "KV_TLS_KEY", value_name = "FILE", hide_env_values = true)]
     pub(crate) tls_key: Option<PathBuf>,
     /// Verify each node's certificate against its host name or IP address, as etcdctl does, instead of the
     /// name node.kvd

@@ -7,7 +7,7 @@ use std::io::{self, IsTerminal, Write};
 use std::sync::{LazyLock, Once};
 
 use anyhow::{Context, Result};
-use kv_client::escape::{printable_bytes, printable_json};
+use kv_client::internal::escape::{printable_bytes, printable_json};
 use serde::Serialize;
 
 use crate::format;
@@ -25,6 +25,11 @@ pub(crate) fn message(text: impl Display) -> Result<()> {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         written => written.context("cannot write to standard output"),
     }
+}
+
+/// Like [`message`], for one line of JSON.
+pub(crate) fn json_message(value: &impl Serialize) -> Result<()> {
+    message(printable_json(&serde_json::to_string(value)?))
 }
 
 /// Prints JSON on one line. A terminal needs extra escaping, because JSON does not escape control characters above

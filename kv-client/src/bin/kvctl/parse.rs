@@ -4,9 +4,9 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{ArgMatches, Command, Parser};
-use kv_client::escape::printable;
-use kv_client::input::arguments::{innermost, lenient, printable_error, with_hint};
-use kv_client::input::units::time_warning;
+use kv_client::internal::escape::printable;
+use kv_client::internal::input::arguments::{innermost, lenient, printable_error, with_hint};
+use kv_client::internal::input::units::time_warning;
 
 use crate::{hints, ineffective_options};
 

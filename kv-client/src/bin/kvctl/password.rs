@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use kv_client::command::Secret;
-use kv_client::input::password::{self, ask, line, terminal};
+use kv_client::internal::input::password::{self, ask, line, terminal};
 use kv_client::protocol::Credentials;
 use tokio::task::spawn_blocking;
 

@@ -6,8 +6,8 @@ use kv_client::Client;
 use crate::cli::Command;
 use crate::commands::lease::LeaseCommand;
 use crate::commands::{
-    access, bench, cert, doctor, export, health, history, import, leader, lease, lock, ls, member, read,
-    snapshot, status, top, txn, undo, upgrade, watch, write,
+    access, bench, cert, context, doctor, export, health, history, import, leader, lease, lock, ls, member,
+    read, snapshot, status, top, txn, undo, upgrade, watch, write,
 };
 use crate::options::Global;
 use crate::signals::Signals;
@@ -20,6 +20,7 @@ pub(crate) async fn run(client: &Client, global: &Global, command: Command) -> u
     let mut extra_clients = Vec::new();
     let is_bulk = matches!(command, Command::Import(_) | Command::Export(_) | Command::Undo(_));
     let client = &if is_bulk { client.clone().for_bulk_transfer() } else { client.clone() };
+    let key = command.key().map(<[u8]>::to_vec);
     let result = match command {
         // An import from etcd handles signals itself: it copies the remaining changes and then finishes.
         Command::Import(args) if args.etcd.is_enabled() => import::follow(client, global, args.etcd).await,
@@ -34,6 +35,10 @@ pub(crate) async fn run(client: &Client, global: &Global, command: Command) -> u
         Ok(code) => code,
         Err(error) if exit::is_timeout(&error) => {
             exit::report(&error, Some(&diagnosis::diagnose(client, global, &error).await))
+        }
+        Err(error) if exit::is_denied(&error) => {
+            let (error, hint) = access::explain_denial(client, key.as_deref(), error).await;
+            exit::report(&error, hint.as_deref())
         }
         Err(error) => exit::report(&error, access::suggest_fix(global, &error).as_deref()),
     };
@@ -105,6 +110,7 @@ async fn dispatch(
         Command::User(command) => access::user(client, global, command).await?,
         Command::Role(command) => access::role(client, global.output, command).await?,
         Command::Auth(command) => access::auth(client, command).await?,
+        Command::Env => context::print_env(global)?,
         Command::Cert(command) => cert::cert(command)?,
         Command::Snapshot(command) => snapshot::snapshot(global, command).await?,
         Command::Bench(args) => bench::bench(extra_clients, global, args).await?,

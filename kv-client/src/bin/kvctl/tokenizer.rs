@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::mem::{replace, take};
 use std::os::unix::ffi::OsStringExt;
 
-use kv_client::escape::is_plain_in_shell;
+use kv_client::internal::escape::is_plain_in_shell;
 
 /// A tokenizer that takes text one byte at a time, and returns the words of each complete command.
 #[derive(Debug, Default)]
@@ -123,7 +123,7 @@ fn decode_octal(text: &[u8]) -> Option<Vec<u8>> {
 /// Splits text into commands. Returns `None` if the last command is not complete.
 pub(crate) fn commands(text: &str) -> Option<Vec<Vec<OsString>>> {
     let mut splitter = Splitter::default();
-    let commands = text.bytes().chain([b'\n']).filter_map(|byte| splitter.push(byte)).collect();
+    let commands = text.bytes().chain(*b"\n").filter_map(|byte| splitter.push(byte)).collect();
     (!splitter.is_in_command()).then_some(commands)
 }
 

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::Args;
 use kv_client::command::MAX_VALUE_BYTES;
-use kv_client::input::arguments;
+use kv_client::internal::input::arguments;
 use rustix::fs::{FileType, fstat};
 use tokio::process::Command;
 use tokio::task::spawn_blocking;
@@ -21,7 +21,7 @@ use crate::options::Global;
 /// A value on the command line, or the file that holds it.
 #[derive(Debug, Args)]
 pub(crate) struct ValueArgs {
-    /// The value, or - to read it from standard input. After --, the value is always text
+    /// The value, or - to read it from standard input. After --, the value is text, and refused if it could be meant otherwise
     #[arg(required_unless_present = "file")]
     value: Option<OsString>,
     /// Read the value from this file

@@ -11,10 +11,11 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use crate::client::Client;
@@ -61,7 +62,7 @@ struct ConnectionPool {
 impl ConnectionPools {
     /// Returns a pool that can take another watch. Creates a new pool if all are full.
     fn join(&self, cluster: &Cluster) -> Arc<ConnectionPool> {
-        let mut pools = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pools = self.0.lock();
         pools.retain(|pool| pool.strong_count() > 0);
         let free = pools.iter().filter_map(Weak::upgrade).find(ConnectionPool::has_capacity);
         free.unwrap_or_else(|| {
@@ -79,7 +80,7 @@ impl ConnectionPools {
 impl ConnectionPool {
     /// Whether this pool can take another watch. The reference count already includes the new watch, as `self`.
     fn has_capacity(self: &Arc<Self>) -> bool {
-        let mut abandoned = self.abandoned.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut abandoned = self.abandoned.lock();
         while abandoned.pop_front_if(|deadline| deadline.is_expired()).is_some() {}
         Arc::strong_count(self) + abandoned.len() <= MAX_POOL_REQUESTS
     }
@@ -134,11 +135,7 @@ impl Watcher {
 impl Drop for Watcher {
     fn drop(&mut self) {
         if self.in_flight.is_some() {
-            self.pool
-                .abandoned
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .push_back(Deadline::after(POLL_TIMEOUT));
+            self.pool.abandoned.lock().push_back(Deadline::after(POLL_TIMEOUT));
         }
     }
 }

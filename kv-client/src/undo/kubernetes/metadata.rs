@@ -13,7 +13,6 @@ pub struct Metadata {
     #[prost(string, tag = "5")]
     pub uid: String,
     /// Counts the changes to the object's `spec`. It is 0 for kinds that have none.
-    #[doc(hidden)]
     #[prost(int64, tag = "7")]
     pub generation: i64,
     #[prost(bytes = "vec", optional, tag = "9")]

@@ -35,6 +35,7 @@ fn compare(comparison: &Comparison<'_>) -> Compare {
         Target::CreateRevision(at) => (CompareTarget::Create, TargetUnion::CreateRevision(at.cast_signed())),
         Target::ModRevision(at) => (CompareTarget::Mod, TargetUnion::ModRevision(at.cast_signed())),
         Target::Lease(lease) => (CompareTarget::Lease, TargetUnion::Lease(lease.cast_signed())),
+        Target::SignedLease(lease) => (CompareTarget::Lease, TargetUnion::Lease(lease)),
         Target::Value(value) => (CompareTarget::Value, TargetUnion::Value(Bytes::copy_from_slice(value))),
     };
     requests::compare(Bytes::copy_from_slice(key), result, target, constant)

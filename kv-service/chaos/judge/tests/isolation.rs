@@ -1,5 +1,7 @@
 //! Tests the checks on a phase in which one client misbehaves (sends *noise*).
 
+use std::assert_matches;
+
 use crate::judge::judge_noise;
 use crate::phase::{MIB, Memory, Phase};
 
@@ -19,7 +21,7 @@ fn harmless() -> Phase {
 
 fn assert_violates(phase: &Phase, text: &str) {
     let violations = judge_noise(phase);
-    assert!(matches!(&violations[..], [only] if only.contains(text)), "{violations:?}");
+    assert_matches!(&violations[..], [only] if only.contains(text), "{violations:?}");
 }
 
 #[test]

@@ -10,9 +10,10 @@ use tokio::time::timeout;
 
 use super::health::Health;
 use super::host::BackupHost;
-use super::shared::{Shared, locked};
-use super::{maintenance, monitor, shipper};
+use super::shared::Shared;
+use super::{earlier_cluster, maintenance, monitor, shipper};
 use crate::config::BackupConfig;
+use crate::node::bootstrap::BackupSearch;
 use crate::store::Store;
 use crate::store::journal::Journal;
 use crate::tasks::clock::ClusterClock;
@@ -63,7 +64,7 @@ impl Archiver {
             tokio::join!(
                 maintenance::run(&task_shared),
                 monitor::run(&task_shared),
-                monitor::watch_earlier_cluster(&task_shared),
+                earlier_cluster::watch(&task_shared),
                 monitor::watch_lag(&task_shared, fs)
             );
         });
@@ -74,11 +75,17 @@ impl Archiver {
         self.shared.health.clone()
     }
 
+    /// The check that keeps a node from creating an empty cluster beside the backup of an earlier one.
+    pub(crate) fn earlier_backup_search(&self) -> BackupSearch {
+        let shared = Arc::clone(&self.shared);
+        Box::new(move || Box::pin(earlier_cluster::search(Arc::clone(&shared))))
+    }
+
     /// Takes a final mark before the leader transfers leadership, so that the backup covers the time up to now.
     pub(crate) async fn prepare_stop(&self) {
         if let Some(leadership) = self.shared.leadership() {
             let mark = timeout(MARK_TIMEOUT, shipper::take_mark(&self.shared, &leadership)).await;
-            *locked(&self.shared.final_mark) = mark.ok().flatten();
+            *self.shared.final_mark.lock() = mark.ok().flatten();
         }
     }
 

@@ -59,7 +59,7 @@ impl Catalog {
         Self { directories, flagged: BTreeSet::new() }
     }
 
-    pub(super) fn objects(&self) -> impl Iterator<Item = &Arc<Object>> {
+    pub(super) fn objects(&self) -> impl Iterator<Item = &Arc<Object>> + Clone {
         self.directories.values().flat_map(|(_, objects)| objects)
     }
 

@@ -59,7 +59,7 @@ pub(super) fn due(
     }
 }
 
-/// Caches verification results for full backups. Each backup is read at most twice: once while it is the latest, and once
+/// Caches verification results for full backups. A backup is read by each scrub while it is the latest, and once
 /// before retention deletes the objects it supersedes.
 #[derive(Debug, Default)]
 pub(super) struct IntegrityCache {
@@ -105,6 +105,10 @@ impl IntegrityCache {
             self.retention_results.insert(full.key.clone(), verify(target, full)?);
         }
         Ok(self.retention_results[&full.key])
+    }
+
+    pub(super) fn forget_newest(&mut self) {
+        self.newest = None;
     }
 
     pub(super) fn is_newest_intact(&mut self, target: &dyn Target, full: &Object) -> io::Result<bool> {
@@ -216,7 +220,11 @@ fn upload(
     let (sender, parts) = channel(1);
     let dir = data_dir.to_owned();
     let runtime = Builder::new_current_thread().enable_time().build()?;
-    let sending = runtime.spawn_blocking(move || BackupSender::run(contents, copy, &dir, sender));
+    let sending = runtime.spawn_blocking(move || {
+        BackupSender::run(contents, copy, &dir, sender, |contents, out| {
+            format::write_fingerprinted(contents, out)
+        })
+    });
     thread::scope(|scope| {
         // This thread runs the timers of `sending`.
         let timer_thread = thread::Builder::new().spawn_scoped(scope, || runtime.block_on(sending)?)?;

@@ -4,10 +4,10 @@
 //! lag survives a leader change, and a follower notices if the leader backs up to a different target.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use kv_client::protocol::BACKUP_NOTE;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::store::journal::Journal;
@@ -33,6 +33,7 @@ pub(super) enum Warning {
     OtherCluster,
     Clock,
     Removal,
+    Corruption,
 }
 
 /// Clones share the same state.
@@ -44,7 +45,7 @@ struct State {
     target: String,
     /// The latest attempt's error, indexed by `Activity`.
     errors: [Option<String>; 3],
-    warnings: [Option<String>; 4],
+    warnings: [Option<String>; 5],
     /// The last restorable log index, as of the check that began at `checked_at`.
     restorable_index: u64,
     checked_at: Instant,
@@ -89,7 +90,7 @@ impl Health {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Records the node's applied index. Logs when the backup falls behind or catches up.
@@ -150,6 +151,7 @@ impl Health {
             self.record(Activity::FullBackups, None);
             self.set_warning(Warning::Removal, None);
             self.set_warning(Warning::Divergence, None);
+            self.set_warning(Warning::Corruption, None);
         }
     }
 
@@ -170,7 +172,7 @@ impl Health {
     /// Sets or clears a warning. `text` continues a sentence that starts with "the backup to TARGET".
     pub(super) fn set_warning(&self, warning: Warning, text: Option<String>) {
         let mut state = self.state();
-        let text = text.map(|text| format!("{BACKUP_NOTE} {} {text}", state.target));
+        let text = text.map(|text| format!("the backup to {} {text}", state.target));
         let before = std::mem::replace(&mut state.warnings[warning as usize], text.clone());
         drop(state);
         if let (None, Some(text)) = (before, text) {
@@ -198,7 +200,7 @@ impl Health {
         let state = self.state();
         let failure = state.error().map(|error| {
             format!(
-                "{BACKUP_NOTE} {} fails: {error}. Mount, create or repair the target; the backup resumes automatically",
+                "the backup to {} fails: {error}. Mount, create or repair the target; the backup resumes automatically",
                 state.target
             )
         });
@@ -233,7 +235,7 @@ impl State {
                  locations. Give all nodes one shared directory, or an s3:// bucket"
             }
         };
-        Some(format!("{BACKUP_NOTE} {} is {} s behind: {advice}", self.target, lag.as_secs()))
+        Some(format!("the backup to {} is {} s behind: {advice}", self.target, lag.as_secs()))
     }
 }
 

@@ -2,10 +2,11 @@
 //! separately from the shipper, which uploads log entries, so a slow full backup never delays those uploads.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use raft_core::node::Consistency;
 use tokio::time::Instant;
 
@@ -13,10 +14,10 @@ use super::catalog::{Catalog, Chain};
 use super::divergence;
 use super::full::{self, FullBackupDue, IntegrityCache};
 use super::health::{Activity, Warning};
-use super::retention;
-use super::shared::{ActiveChain, Leadership, Shared, locked};
+use super::shared::{ActiveChain, Leadership, Shared};
 use super::target::Target;
 use super::upload_cursor::Writer;
+use super::{retention, scrub};
 use crate::store::Store;
 
 /// The maximum interval between maintenance passes, each of which lists all objects.
@@ -37,18 +38,28 @@ struct Maintenance<'a> {
     integrity: Arc<Mutex<IntegrityCache>>,
     /// When this process last uploaded a full backup.
     last_full_at: Option<Instant>,
+    /// When the next scrub is due, or `None` before the first.
+    scrub_at: Option<Instant>,
+    /// The last corrupt object. It leaves a gap, so the warning lasts until the object has expired or was moved away.
+    corruption: Option<scrub::Corruption>,
 }
 
 /// Runs maintenance passes on the leader. They continue while uploads are failing, because the target may be out of
 /// space, which deleting expired objects can fix.
 pub(super) async fn run(shared: &Arc<Shared>) {
-    let mut maintenance = Maintenance { shared, integrity: Arc::default(), last_full_at: None };
+    let mut maintenance = Maintenance {
+        shared,
+        integrity: Arc::default(),
+        last_full_at: None,
+        scrub_at: None,
+        corruption: None,
+    };
     let mut backoff = FAILURE_BACKOFF;
     while shared.wait(Duration::MAX, || shared.leadership().is_some() && shared.target.get().is_some()).await
     {
         let Some(leadership) = shared.leadership() else { continue };
         let current = shared.active_chain();
-        let shipped_bytes = || current.as_ref().map_or(0, |current| locked(&current.progress).bytes);
+        let shipped_bytes = || current.as_ref().map_or(0, |current| current.progress.lock().bytes);
         let began = Instant::now();
         let bytes_before = shipped_bytes();
         let result = maintenance.run_pass(&leadership, current.clone()).await;
@@ -58,7 +69,9 @@ pub(super) async fn run(shared: &Arc<Shared>) {
         match result {
             Ok(bytes) => {
                 backoff = FAILURE_BACKOFF;
+                let until_scrub = maintenance.scrub_at.map_or(Duration::ZERO, |at| at - Instant::now());
                 let interval = (shared.settings.retention / 10).min(MAX_PASS_INTERVAL);
+                let interval = interval.min(until_scrub.max(scrub::MIN_PAUSE));
                 shared.wait(interval, || shipped_bytes() - bytes_before >= bytes || is_replaced()).await;
             }
             Err(_) => {
@@ -81,7 +94,7 @@ impl Maintenance<'_> {
     ) -> io::Result<u64> {
         let stale_cutoff_ms = self.stale_cutoff_ms();
         let cutoff = retention::cutoff(self.shared, leadership);
-        let directory = current.as_ref().map(|current| locked(&current.progress).directory.clone());
+        let directory = current.as_ref().map(|current| current.progress.lock().directory.clone());
         let cluster = leadership.cluster.clone();
         let list = move |_: &Shared, Writer { target, .. }: Writer<'_>| {
             // Ignore errors: retention already warns if the target refuses deletes.
@@ -101,10 +114,14 @@ impl Maintenance<'_> {
             }
             None => None,
         };
+        let is_corrupt = match &our_chain {
+            Some(our_chain) => self.scrub_if_due(our_chain).await?,
+            None => false,
+        };
         let active_chain = current.clone();
         let integrity = Arc::clone(&self.integrity);
         let job = move |shared: &Shared, Writer { target, .. }: Writer<'_>| {
-            let integrity = &mut *locked(&integrity);
+            let integrity = &mut *integrity.lock();
             if let Some(diverged) = diverged
                 && our_chain.as_ref().is_some_and(|our_chain| !our_chain.directory.is_format_1())
             {
@@ -114,7 +131,7 @@ impl Maintenance<'_> {
             let delete_error =
                 retention::apply(target, integrity, &catalog, our_chain.as_ref(), cutoff).err();
             shared.health.set_warning(Warning::Removal, delete_error.as_ref().map(describe_delete_error));
-            match our_chain.zip(active_chain) {
+            match our_chain.zip(active_chain).filter(|_| !is_corrupt) {
                 Some((our_chain, current)) => {
                     due_after_verifying(target, integrity, &our_chain, &current, stale_cutoff_ms)
                 }
@@ -124,12 +141,32 @@ impl Maintenance<'_> {
         let due = self.shared.with_target(job).await?;
         let Some(current) = current else { return Ok(u64::MAX) };
         if due == FullBackupDue::Missing {
-            *locked(&current.full_backup) = None;
+            *current.full_backup.lock() = None;
         }
         match due {
             FullBackupDue::After(bytes) => Ok(bytes),
             FullBackupDue::Missing | FullBackupDue::Stale => self.take_full_backup(&current).await,
         }
+    }
+
+    /// Returns whether the entries after the latest full backup are corrupt. The scrub then stays due, so that it finds
+    /// them again until a new full backup has made them unnecessary.
+    async fn scrub_if_due(&mut self, our_chain: &Chain) -> io::Result<bool> {
+        if self.scrub_at.is_some_and(|at| Instant::now() < at) {
+            return Ok(false);
+        }
+        let chain = our_chain.clone();
+        let job = move |_: &Shared, writer: Writer<'_>| scrub::find_corruption(writer.target, &chain);
+        let found = self.shared.with_target(job).await?;
+        let is_corrupt = found.is_some();
+        self.corruption = found.or(self.corruption.take()).filter(|corrupt| corrupt.is_part_of(our_chain));
+        let warning = self.corruption.as_ref().map(scrub::Corruption::warning);
+        self.shared.health.set_warning(Warning::Corruption, warning);
+        if !is_corrupt && self.scrub_at.replace(Instant::now() + scrub::pause(our_chain)).is_some() {
+            // The rest of the pass then rereads the full backup.
+            self.integrity.lock().forget_newest();
+        }
+        Ok(is_corrupt)
     }
 
     /// Returns a cutoff time: a full backup older than this is due for replacement. Returns `None` if this process took
@@ -171,26 +208,26 @@ impl Maintenance<'_> {
         let now_ms = self.shared.clock.ms_ignoring_step();
         // Wait for the preceding entries to be uploaded: only they prove which chain the full backup belongs to.
         let index = store.stats().applied_index.0;
-        let is_shipped = || locked(&current.progress).index >= index;
+        let is_shipped = || current.progress.lock().index >= index;
         let is_replaced = || self.shared.active_chain().is_none_or(|latest| !Arc::ptr_eq(&latest, current));
         current.flush_requested.store(!is_shipped(), Ordering::Relaxed);
         self.shared.wait(ENTRIES_TIMEOUT, || is_shipped() || is_replaced()).await;
         if !is_shipped() {
             return Ok(u64::MAX);
         }
-        let shipped = locked(&current.progress).clone();
+        let shipped = current.progress.lock().clone();
         let integrity = Arc::clone(&self.integrity);
         let job = move |shared: &Shared, Writer { target, .. }: Writer<'_>| {
             let time_ms = now_ms.unwrap_or(shipped.time_ms);
             let data_dir = &shared.settings.data_dir;
-            let integrity = &mut *locked(&integrity);
+            let integrity = &mut *integrity.lock();
             let object =
                 full::upload_and_verify(target, integrity, &shipped.directory, store, time_ms, data_dir)?;
             Ok((integrity.max_replay_bytes(target, &object), object.key))
         };
         let (max_replay_bytes, key) = self.shared.with_target(job).await?;
         self.last_full_at = Some(Instant::now());
-        *locked(&current.full_backup) = Some(key);
+        *current.full_backup.lock() = Some(key);
         Ok(max_replay_bytes)
     }
 }
@@ -213,7 +250,7 @@ fn due_after_verifying(
     stale_cutoff_ms: Option<u64>,
 ) -> io::Result<FullBackupDue> {
     // Set this first, so that the reported lag does not grow during the downloads below.
-    *locked(&current.full_backup) = full::newest(our_chain).map(|full| full.key.clone());
+    *current.full_backup.lock() = full::newest(our_chain).map(|full| full.key.clone());
     let due = full::due(target, integrity, our_chain, stale_cutoff_ms);
     match (due, our_chain.full_backups().next_back()) {
         (FullBackupDue::After(_), Some(newest)) if !integrity.is_newest_intact(target, newest)? => {

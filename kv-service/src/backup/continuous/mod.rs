@@ -7,10 +7,10 @@
 //!
 //! * Formats: object [`names`], [`entries`] objects, and the [`catalog`] that groups objects into chains.
 //! * Backup: [`archiver`] starts three tasks. [`shipper`] uploads entries through [`upload_cursor`]. [`maintenance`] takes
-//!   [`full`] backups, applies [`retention`] and detects [`divergence`]. [`monitor`] compares the [`tail`] of the
-//!   target with the node's log, and updates [`health`].
+//!   [`full`] backups, applies [`retention`], runs the [`scrub`] and detects [`divergence`]. [`monitor`] compares the [`tail`] of
+//!   the target with the node's log, and updates [`health`]. [`earlier_cluster`] notices that the nodes have lost their data.
 //! * Restore: [`source`] lists a target, [`selection`] chooses the chain, [`timeline`] maps a time to a log index, and
-//!   [`replay`] rebuilds the store. [`undo`] compares two restore points, and [`report`] lists what can be restored.
+//!   [`replay`] rebuilds the store. [`undo`] compares two restore points, [`audit`] tells who changed a key, and [`report`] lists what can be restored.
 //!
 //! Invariant (chain): a chain's entries are written contiguously, so a gap means that an object is missing. A leader
 //! extends a chain only if its journal contains that chain's last entries, and otherwise starts a new chain.
@@ -22,8 +22,10 @@
 //! objects of an old and a new leader may overlap, and need no lock.
 
 mod archiver;
+mod audit;
 mod catalog;
 mod divergence;
+mod earlier_cluster;
 mod entries;
 mod full;
 #[cfg(any(test, fuzzing))]
@@ -36,6 +38,7 @@ mod names;
 mod replay;
 mod report;
 mod retention;
+mod scrub;
 mod selection;
 mod shared;
 mod shipper;

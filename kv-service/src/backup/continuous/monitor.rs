@@ -1,6 +1,5 @@
 //! Background checks of the continuous backup, which run on every node. They detect backup lag, and skew between the
-//! clocks of the node and the backup target. They also look for an earlier cluster's backup, a sign that this cluster
-//! may have lost its data.
+//! clocks of the node and the backup target.
 
 use std::io;
 use std::path::Path;
@@ -12,21 +11,16 @@ use raft_core::node::Consistency;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::catalog::Catalog;
-use super::health::{Activity, Health, MAX_LAG_TIME, Warning};
-use super::names::{Directory, Object, is_cluster_id};
+use super::health::{Activity, Health, MAX_LAG_TIME};
+use super::names::{Directory, Object};
 use super::shared::{Shared, was_skewed};
 use super::tail;
 use super::target::Target;
 use super::upload_cursor::Writer;
 use crate::store::journal::HistoryPoint;
-use crate::store::{MIN_BUMP, Stats, Store};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
-
-/// How often to recheck an earlier cluster's backup while warning about it.
-const EARLIER_CLUSTER_INTERVAL: Duration = Duration::from_secs(20);
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -136,57 +130,6 @@ fn inherit_lag(shared: &Shared, stored: HistoryPoint) {
             .health
             .inherit_lag(Duration::from_millis(now_ms.saturating_sub(stored.time_ms)), stored.index + 1);
     }
-}
-
-/// On becoming leader, checks for an earlier cluster's backup, and rechecks periodically until it is gone.
-pub(super) async fn watch_earlier_cluster(shared: &Arc<Shared>) {
-    while shared.wait(Duration::MAX, || shared.leadership().is_some()).await {
-        let Some(leadership) = shared.leadership() else { continue };
-        let mut delay = EARLIER_CLUSTER_INTERVAL;
-        if let Some(stats) = shared.read(Consistency::Serializable, Store::stats).await {
-            let cluster = leadership.cluster.clone();
-            let job = move |_: &Shared, writer: Writer<'_>| {
-                earlier_cluster_warning(writer.target, &cluster, &stats)
-            };
-            // Ignore target errors, which the shipper reports.
-            if let Ok(warning) = shared.with_target(job).await {
-                if warning.is_none() {
-                    delay = Duration::MAX;
-                }
-                shared.health.set_warning(Warning::OtherCluster, warning);
-            }
-        }
-        shared.wait(delay, || shared.leadership().as_ref() != Some(&leadership)).await;
-        if shared.leadership().is_none() {
-            shared.health.set_warning(Warning::OtherCluster, None);
-        }
-    }
-}
-
-/// Returns a warning if this cluster started empty and the target holds an older cluster with more data, as happens when
-/// all data directories are lost.
-fn earlier_cluster_warning(target: &dyn Target, cluster: &str, stats: &Stats) -> io::Result<Option<String>> {
-    // Restore and recovery both skip the log index ahead, so a low index means that the cluster started empty.
-    if stats.applied_index.0 >= MIN_BUMP {
-        return Ok(None);
-    }
-    let since_ms =
-        tail::directories(target, cluster)?.iter().map(Directory::cluster_since_ms).min().unwrap_or(u64::MAX);
-    let mut others = Vec::new();
-    for name in target.directories("")?.iter().filter(|name| *name != cluster && is_cluster_id(name)) {
-        others.extend(Catalog::list(target, name)?.leaf_chains());
-    }
-    others.retain(|other| {
-        other.directory.cluster_since_ms() < since_ms && other.end().revision > stats.revision
-    });
-    let Some(other) = others.iter().max_by_key(|other| other.end().time_ms) else { return Ok(None) };
-    Ok(Some(format!(
-        "also has a backup of the earlier cluster {}, up to {}, but this cluster started empty. If this cluster \
-         has lost its data, restore that backup with kvd snapshot restore. Otherwise move the earlier cluster's \
-         directory out of the target, or give this cluster a separate target",
-        other.directory.cluster,
-        crate::config::time::display_restore_point(other.end())
-    )))
 }
 
 /// Runs [`track_lag`], and tells the journal when this node has caught up with the cluster.

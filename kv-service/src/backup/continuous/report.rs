@@ -6,7 +6,7 @@ use std::fmt::Write;
 use std::io;
 use std::time::Duration;
 
-use kv_client::escape::{printable, shell_bytes};
+use kv_client::internal::escape::{printable, shell_bytes};
 use raft_core::block::EntryKind;
 
 use super::catalog::Chain;

@@ -5,9 +5,10 @@
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use raft_core::RoleName;
 use raft_core::node::{Consistency, NodeHandle};
 use raft_core::types::Term;
@@ -62,7 +63,7 @@ pub(super) struct ActiveChain {
 
 impl ActiveChain {
     pub(super) fn has_full(&self) -> bool {
-        locked(&self.full_backup).is_some()
+        self.full_backup.lock().is_some()
     }
 }
 
@@ -81,11 +82,6 @@ pub(super) struct UploadProgress {
 pub(super) struct Leadership {
     pub(super) term: Term,
     pub(super) cluster: String,
-}
-
-/// Locks the mutex, ignoring poisoning: no code panics while holding these locks.
-pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Shared {
@@ -118,7 +114,7 @@ impl Shared {
     }
 
     pub(super) fn active_chain(&self) -> Option<Arc<ActiveChain>> {
-        locked(&self.active_chain).clone()
+        self.active_chain.lock().clone()
     }
 
     /// Reads from the store. Returns `None` on timeout or failure, for example after losing leadership.

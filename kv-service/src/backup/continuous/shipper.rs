@@ -16,7 +16,7 @@ use super::full::{self, IntegrityCache};
 use super::health::Activity;
 use super::names::UPLOAD_INTERVAL;
 use super::retention;
-use super::shared::{ActiveChain, Leadership, Shared, UploadProgress, locked, was_skewed};
+use super::shared::{ActiveChain, Leadership, Shared, UploadProgress, was_skewed};
 use super::upload_cursor::{Position, PositionLost, Writer, require_object};
 use crate::store::journal::HistoryPoint;
 use crate::store::{Store, VERSION_5};
@@ -48,7 +48,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
             flush_at: Instant::now(),
         };
         shipper.run_term().await;
-        *locked(&shared.active_chain) = None;
+        *shared.active_chain.lock() = None;
     }
 }
 
@@ -156,7 +156,7 @@ impl Shipper<'_> {
             let catalog = self.list().await?;
             self.init_position(catalog, false).await?;
         }
-        let mark = locked(&self.shared.final_mark).take();
+        let mark = self.shared.final_mark.lock().take();
         self.ship_all(mark).await
     }
 
@@ -196,7 +196,7 @@ impl Shipper<'_> {
     async fn ship(&mut self, index: u64, mark: Option<Mark>) -> io::Result<()> {
         let Some(mut position) = self.position.take() else { return Ok(()) };
         let began = Instant::now();
-        let full_backup = locked(&self.active_chain.full_backup).clone();
+        let full_backup = self.active_chain.full_backup.lock().clone();
         let job = move |_: &Shared, writer: Writer<'_>| {
             let shipped = position.ship(writer, index, mark).and_then(|bytes| {
                 // A slow move of the chain, or an expiry rule, takes the full backup but leaves the latest entries.
@@ -207,16 +207,16 @@ impl Shipper<'_> {
         };
         let (position, shipped) = self.shared.with_target(job).await?;
         if shipped.as_ref().is_err_and(PositionLost::is_cause_of) {
-            *locked(&self.shared.active_chain) = None;
+            *self.shared.active_chain.lock() = None;
             return shipped.map(drop);
         }
         let position = self.position.insert(position);
         let index = position.next_index - 1;
         self.shared.journal.set_uploaded(index);
-        let bytes = shipped? + locked(&self.active_chain.progress).bytes;
-        *locked(&self.active_chain.progress) =
+        let bytes = shipped? + self.active_chain.progress.lock().bytes;
+        *self.active_chain.progress.lock() =
             UploadProgress { directory: position.path.clone(), index, time_ms: position.time_ms, bytes };
-        *locked(&self.shared.active_chain) = Some(Arc::clone(&self.active_chain));
+        *self.shared.active_chain.lock() = Some(Arc::clone(&self.active_chain));
         if self.active_chain.has_full() {
             self.shared.health.record_restorable(index, began);
         }

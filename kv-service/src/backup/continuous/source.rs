@@ -19,7 +19,7 @@ use super::timeline::{Cut, TimeLookupError, Timeline};
 use crate::backup::file::Origin;
 use crate::backup::revision_floor::RevisionFloor;
 use crate::backup::{Backup, BackupError, RestoreOptions};
-use crate::config::MomentArgs;
+use crate::config::RestorePointArgs;
 use crate::config::time::{Time, display_restore_point};
 use crate::memory::{Allowance, Shortage};
 use crate::store::journal::HistoryPoint;
@@ -48,7 +48,7 @@ pub(super) struct Selected<'a> {
 }
 
 impl RestorePoint {
-    pub(super) fn from_args(args: &MomentArgs) -> Self {
+    pub(super) fn from_args(args: &RestorePointArgs) -> Self {
         let time = args.to_time.map(|time| Self::Time(Time::from_system_time(time).0));
         args.to_revision.map(Self::Revision).or(time).unwrap_or(Self::Newest)
     }
@@ -249,7 +249,7 @@ impl ContinuousBackup {
     /// # Errors
     /// [`BackupError::Incomplete`] if an object is missing or corrupt. [`BackupError::Options`] if the restore point is
     /// outside the backup or could refer to several chains.
-    pub fn read(&self, moment: &MomentArgs, progress: &dyn Fn(&str)) -> Result<Backup, BackupError> {
+    pub fn read(&self, moment: &RestorePointArgs, progress: &dyn Fn(&str)) -> Result<Backup, BackupError> {
         self.read_for(moment, &RestoreOptions::default(), progress)
     }
 
@@ -259,7 +259,7 @@ impl ContinuousBackup {
     /// Also fails if the same options could restore different states on different members.
     pub fn read_for(
         &self,
-        moment: &MomentArgs,
+        moment: &RestorePointArgs,
         options: &RestoreOptions,
         progress: &dyn Fn(&str),
     ) -> Result<Backup, BackupError> {

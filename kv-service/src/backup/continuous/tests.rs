@@ -7,12 +7,13 @@ mod times;
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, UNIX_EPOCH};
 use std::{fs, io};
 
 use kv_client::command::{AccessChange, Command, Envelope, Operation, PasswordHash, ROOT, Transaction};
+use parking_lot::Mutex;
 use raft_core::block::{Block, BlockBuilder, EntryKind};
 use raft_core::node::Clock;
 use raft_core::state_machine::StateMachine;
@@ -28,7 +29,7 @@ use super::target::Target;
 use super::upload_cursor::{Position, Writer};
 use super::*;
 use crate::backup::{Backup, BackupError};
-use crate::config::{Location, MomentArgs};
+use crate::config::{Location, RestorePointArgs};
 use crate::store::journal::{HistoryPoint, Journal, decode};
 use crate::store::wall_clock::{WallClock, system_ms};
 use crate::store::{Activity, Store, VERSION_5, encode_header};
@@ -61,25 +62,28 @@ impl Fixture {
     }
 
     /// Restores from a subdirectory of the target, with the clock set an hour ahead.
-    fn restore_from(&self, subdirectory: &str, moment: &MomentArgs) -> Result<Backup, BackupError> {
+    fn restore_from(&self, subdirectory: &str, moment: &RestorePointArgs) -> Result<Backup, BackupError> {
         let opened =
             ContinuousBackup::open(&self.directory.path().join(subdirectory))?.expect("it has objects");
         opened.with_clock(Arc::new(|| system_ms() + 3_600_000)).read(moment, &|_| {})
     }
 
     fn restore_revision(&self, revision: u64) -> Result<Backup, BackupError> {
-        self.restore_from("", &MomentArgs { to_revision: Some(revision), ..MomentArgs::default() })
+        self.restore_from(
+            "",
+            &RestorePointArgs { to_revision: Some(revision), ..RestorePointArgs::default() },
+        )
     }
 
     /// Returns the restored revision, or the error.
     fn revision_at_time(&self, time_ms: u64) -> Result<u64, String> {
         let to_time = Some(UNIX_EPOCH + Duration::from_millis(time_ms));
-        let read = self.restore_from("", &MomentArgs { to_time, ..MomentArgs::default() });
+        let read = self.restore_from("", &RestorePointArgs { to_time, ..RestorePointArgs::default() });
         read.map(|backup| backup.store.stats().revision).map_err(|error| error.to_string())
     }
 
     fn restore_latest(&self) -> Result<Backup, BackupError> {
-        self.restore_from("", &MomentArgs::default())
+        self.restore_from("", &RestorePointArgs::default())
     }
 
     fn coverage(&self, listing: Listing) -> (Vec<(u64, u64)>, Vec<String>) {
@@ -480,7 +484,7 @@ fn a_hung_upload_releases_its_store_copy() {
         }
 
         fn create(&self, key: &str, bytes: u64, contents: target::Contents<'_>) -> io::Result<()> {
-            let mut node = self.1.lock().expect("no panic");
+            let mut node = self.1.lock();
             node.put(7, b"short");
             let revision = node.store.stats().revision;
             (0..3).for_each(|_| _ = node.apply(&[Command::Compact { revision }]));

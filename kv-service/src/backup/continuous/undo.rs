@@ -7,8 +7,8 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv_client::undo::kubernetes::{Namespace, is_terminating, step_between};
-use kv_client::undo::{Action, LaterWrites, Plan, Step};
+use kv_client::internal::undo::kubernetes::{Namespace, is_terminating, step_between};
+use kv_client::internal::undo::{Action, LaterWrites, Plan, Step};
 
 use super::catalog::Chain;
 use super::replay::{Goal, Observer, Problem, Reader, Replayed};
@@ -16,7 +16,7 @@ use super::selection::{self, MAX_UPLOAD_GAP_MS, RestorePoint};
 use super::source::{ContinuousBackup, Selected};
 use super::undo_namespace::NamespacePlanner;
 use crate::backup::BackupError;
-use crate::config::MomentArgs;
+use crate::config::RestorePointArgs;
 use crate::config::time::{Time, display_restore_point};
 use crate::config::undo::UndoArgs;
 use crate::store::Store;
@@ -89,7 +89,7 @@ impl ContinuousBackup {
     /// Fails like [`read`](Self::read), and also if the backup does not extend to the end of the mistake.
     pub fn plan_undo(
         self,
-        moment: &MomentArgs,
+        moment: &RestorePointArgs,
         args: &UndoArgs,
         progress: &dyn Fn(&str),
         out: &mut dyn Write,
@@ -125,7 +125,11 @@ impl ContinuousBackup {
 
     /// Waits for the backup to reach the running cluster's revision, and drops the backup chains of all other clusters
     /// from the listing.
-    fn select_running_cluster(mut self, args: &UndoArgs, as_of_ms: Option<u64>) -> Result<Self, BackupError> {
+    pub(super) fn select_running_cluster(
+        mut self,
+        args: &UndoArgs,
+        as_of_ms: Option<u64>,
+    ) -> Result<Self, BackupError> {
         self = self.retain_cluster(&args.cluster)?;
         let is_complete = |chain: &Chain| {
             chain.end().revision >= args.revision && as_of_ms.is_none_or(|time| chain.end().time_ms >= time)

@@ -1,7 +1,7 @@
 //! Plans the undo of a deleted Kubernetes namespace from the continuous backup.
 
-use kv_client::undo::kubernetes::{Namespace, Timeline};
-use kv_client::undo::{LaterWrites, Lifetime, Plan, Step};
+use kv_client::internal::undo::kubernetes::{Namespace, Timeline};
+use kv_client::internal::undo::{LaterWrites, Lifetime, Plan, Step};
 
 use super::catalog::Chain;
 use super::replay::{Goal, Observer, Problem, Reader, Replayed};

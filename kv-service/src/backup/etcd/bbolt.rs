@@ -67,7 +67,7 @@ pub(super) struct Layout {
 
 impl Layout {
     pub(super) fn compute(fill: Fill<'_>) -> io::Result<Self> {
-        Self::run_pass(fill, &mut io::sink())
+        Self::run_pass(fill, None)
     }
 
     /// The length of the database in bytes.
@@ -87,18 +87,21 @@ impl Layout {
         }
         let mut list = Node::default();
         for (name, root) in &self.roots {
-            list.push(
-                name.as_bytes(),
-                Content::Value { flags: BUCKET },
-                [*root, 0].map(u64::to_le_bytes).as_flattened(),
-            );
+            let bucket = [*root, 0].map(u64::to_le_bytes);
+            list.push(name.as_bytes(), Content::Value { flags: BUCKET }, size_of_val(&bucket));
+            list.data.extend_from_slice(bucket.as_flattened());
         }
-        assert_eq!(list.write(ROOT, LEAF, out)?, 1, "the list of buckets must fit into one page");
-        assert_eq!(Self::run_pass(fill, out)?.roots, self.roots, "both passes must add the same records");
+        assert_eq!(list.pages(), 1, "the list of buckets must fit into one page");
+        list.write(ROOT, LEAF, out)?;
+        assert_eq!(
+            Self::run_pass(fill, Some(out))?.roots,
+            self.roots,
+            "both passes must add the same records"
+        );
         Ok(())
     }
 
-    fn run_pass(fill: Fill<'_>, out: &mut dyn Write) -> io::Result<Self> {
+    fn run_pass(fill: Fill<'_>, out: Option<&mut dyn Write>) -> io::Result<Self> {
         let layout = Self { roots: BTreeMap::new(), pages: ROOT + 1 };
         let mut writer = Writer { out, layout, node: Node::default(), written: Vec::new() };
         fill(&mut writer)?;
@@ -108,22 +111,36 @@ impl Layout {
 
 /// Writes the buckets one after the other: first the leaves, then each level of branches.
 pub(super) struct Writer<'a> {
-    out: &'a mut dyn Write,
+    /// `None` in the first pass, which needs only the lengths of the values.
+    out: Option<&'a mut dyn Write>,
     layout: Layout,
     node: Node,
     /// The first key and the page of each node of the current level.
-    written: Vec<(SmallVec<[u8; 24]>, u64)>,
+    written: Vec<(SmallVec<u8, 24>, u64)>,
 }
 
 impl Writer<'_> {
     /// Adds a record to the current bucket. The keys must ascend, and must not be empty.
     pub(super) fn put(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
+        self.put_with(key, value.len(), |out| out.extend_from_slice(value))
+    }
+
+    /// Like [`put`](Self::put), for a value of `length` bytes that `encode` appends.
+    pub(super) fn put_with(
+        &mut self,
+        key: &[u8],
+        length: usize,
+        encode: impl FnOnce(&mut Vec<u8>),
+    ) -> io::Result<()> {
         let used = self.node.bytes();
         let unused = used.next_multiple_of(PAGE_BYTES) - used;
-        if ELEMENT_BYTES + key.len() + value.len() > unused && unused <= used / PADDING_DIVISOR {
+        if ELEMENT_BYTES + key.len() + length > unused && unused <= used / PADDING_DIVISOR {
             self.end_node(LEAF)?;
         }
-        self.node.push(key, Content::Value { flags: 0 }, value);
+        self.node.push(key, Content::Value { flags: 0 }, length);
+        if self.out.is_some() {
+            encode(&mut self.node.data);
+        }
         Ok(())
     }
 
@@ -141,7 +158,7 @@ impl Writer<'_> {
             let start = |branch| children.len() * branch / branches;
             for branch in 0..branches {
                 for (key, page) in &children[start(branch)..start(branch + 1)] {
-                    self.node.push(key, Content::Child(*page), &[]);
+                    self.node.push(key, Content::Child(*page), 0);
                 }
                 self.end_node(BRANCH)?;
             }
@@ -151,8 +168,12 @@ impl Writer<'_> {
     fn end_node(&mut self, kind: u16) -> io::Result<()> {
         let id = self.layout.pages;
         let key_bytes = self.node.elements.first().map_or(0, |first| first.key_bytes);
-        self.written.push((SmallVec::from_slice(&self.node.data[..key_bytes]), id));
-        self.layout.pages += self.node.write(id, kind, self.out)?;
+        self.written.push((SmallVec::from(&self.node.data[..key_bytes]), id));
+        self.layout.pages += self.node.pages() as u64;
+        if let Some(out) = &mut self.out {
+            self.node.write(id, kind, out)?;
+        }
+        self.node.clear();
         Ok(())
     }
 }
@@ -163,6 +184,8 @@ struct Node {
     elements: Vec<Element>,
     /// The keys and values of the elements.
     data: Vec<u8>,
+    /// The length of the keys and values, including values that the first pass has left out of `data`.
+    data_bytes: usize,
 }
 
 struct Element {
@@ -179,21 +202,33 @@ enum Content {
 
 impl Node {
     const fn bytes(&self) -> usize {
-        HEADER_BYTES + self.elements.len() * ELEMENT_BYTES + self.data.len()
+        HEADER_BYTES + self.elements.len() * ELEMENT_BYTES + self.data_bytes
     }
 
-    fn push(&mut self, key: &[u8], content: Content, value: &[u8]) {
-        self.elements.push(Element { key_bytes: key.len(), value_bytes: value.len(), content });
+    const fn pages(&self) -> usize {
+        self.bytes().div_ceil(PAGE_BYTES)
+    }
+
+    /// Adds an element. The caller then appends its value to `data`.
+    fn push(&mut self, key: &[u8], content: Content, value_bytes: usize) {
+        self.elements.push(Element { key_bytes: key.len(), value_bytes, content });
         self.data.extend_from_slice(key);
-        self.data.extend_from_slice(value);
+        self.data_bytes += key.len() + value_bytes;
     }
 
-    /// Writes the node starting at page `id`, and clears it. Returns the number of pages written.
-    fn write(&mut self, id: u64, kind: u16, out: &mut dyn Write) -> io::Result<u64> {
-        let pages = self.bytes().div_ceil(PAGE_BYTES);
+    fn clear(&mut self) {
+        self.elements.clear();
+        self.data.clear();
+        self.data_bytes = 0;
+    }
+
+    /// Writes the node, starting at page `id`.
+    fn write(&mut self, id: u64, kind: u16, out: &mut dyn Write) -> io::Result<()> {
+        assert_eq!(self.data.len(), self.data_bytes, "each value must have its stated length");
+        let pages = self.pages();
         let mut head = header(id, kind, self.elements.len(), pages);
         let mut offset = self.elements.len() * ELEMENT_BYTES;
-        for Element { key_bytes, value_bytes, content } in self.elements.drain(..) {
+        for &Element { key_bytes, value_bytes, content } in &self.elements {
             match content {
                 Content::Value { flags } => {
                     head.extend(flags.to_le_bytes());
@@ -208,9 +243,7 @@ impl Node {
         }
         self.data.resize(pages * PAGE_BYTES - head.len(), 0);
         out.write_all(&head)?;
-        out.write_all(&self.data)?;
-        self.data.clear();
-        Ok(pages as u64)
+        out.write_all(&self.data)
     }
 }
 

@@ -10,8 +10,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-use kv_client::escape::shell_option;
 use kv_client::etcd::etcdserverpb::AlarmMember;
+use kv_client::internal::escape::shell_option;
 use serde::{Deserialize, Serialize};
 
 use super::members::Membership;
@@ -318,7 +318,7 @@ fn lossy_restore_advice(dir: &Path, flags: &str) -> String {
 
 fn shell_word(dir: &Path) -> String {
     let path = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
-    kv_client::escape::shell_operand(&path.to_string_lossy(), "")
+    kv_client::internal::escape::shell_operand(&path.to_string_lossy(), "")
 }
 
 fn unusable(dir: &Path, reason: String) -> BackupError {

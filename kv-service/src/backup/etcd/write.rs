@@ -5,11 +5,10 @@ use std::time::Instant;
 
 use kv_client::command::{KeyMeta, KeyValue, PasswordHash};
 use prost::Message;
-use prost::encoding::encode_varint;
 use raft_core::snapshot::SnapshotView;
 
 use super::bbolt::{Layout, Writer};
-use super::{Lease, SUPPLEMENT_BUCKET, access};
+use super::{Lease, SUPPLEMENT_BUCKET, access, key_value};
 use crate::backup::format::Contents;
 use crate::store::Store;
 use crate::store::export::{Export, Record};
@@ -65,7 +64,6 @@ impl Buckets {
     fn write_keys(&self, writer: &mut Writer<'_>) -> io::Result<()> {
         let mut revision = 0;
         let mut sub_revision = 0;
-        let mut value = Vec::new();
         self.export.visit(|record| {
             if record.revision() != revision {
                 revision = record.revision();
@@ -74,9 +72,14 @@ impl Buckets {
             let mut key = [b't'; REVISION_KEY_BYTES + 1];
             key[..REVISION_KEY_BYTES].copy_from_slice(&revision_key(revision, sub_revision));
             sub_revision += 1;
-            encode(record, &mut value);
-            let is_deletion = matches!(record, Record::Delete { .. });
-            writer.put(&key[..REVISION_KEY_BYTES + usize::from(is_deletion)], &value)
+            let (key, pair) = match record {
+                Record::Put(pair) => (&key[..REVISION_KEY_BYTES], pair),
+                Record::Delete { key: deleted, .. } => {
+                    let meta = KeyMeta { create_revision: 0, mod_revision: 0, version: 0, lease: 0 };
+                    (&key[..], KeyValue { key: deleted, value: &[], meta })
+                }
+            };
+            writer.put_with(key, key_value::encoded_len(&pair), |out| key_value::encode(&pair, out))
         })?;
         let newest = self.export.store().stats().revision;
         // `etcdutl` reads the revision from the last record, so append an empty record, as `--bump-revision` does.
@@ -113,38 +116,6 @@ fn revision_key(revision: u64, sub_revision: u64) -> [u8; REVISION_KEY_BYTES] {
     bytes[..8].copy_from_slice(&revision.to_be_bytes());
     bytes[9..].copy_from_slice(&sub_revision.to_be_bytes());
     bytes
-}
-
-/// Encodes `record` into `out` as an `mvccpb.KeyValue`. Avoids the generated type, which allocates twice per key.
-fn encode(record: Record<'_>, out: &mut Vec<u8>) {
-    out.clear();
-    match record {
-        Record::Delete { key, .. } => bytes_field(1, key, out),
-        Record::Put(KeyValue { key, value, meta }) => {
-            let KeyMeta { create_revision, mod_revision, version, lease } = meta;
-            bytes_field(1, key, out);
-            number_field(2, create_revision, out);
-            number_field(3, mod_revision, out);
-            number_field(4, version, out);
-            bytes_field(5, value, out);
-            number_field(6, lease, out);
-        }
-    }
-}
-
-fn number_field(field: u8, number: u64, out: &mut Vec<u8>) {
-    if number != 0 {
-        out.push(field << 3);
-        encode_varint(number, out);
-    }
-}
-
-fn bytes_field(field: u8, bytes: &[u8], out: &mut Vec<u8>) {
-    if !bytes.is_empty() {
-        out.push(field << 3 | 2);
-        encode_varint(bytes.len() as u64, out);
-        out.extend_from_slice(bytes);
-    }
 }
 
 /// A writer that stores each chunk in a bucket as a sequentially numbered record.

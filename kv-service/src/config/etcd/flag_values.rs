@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fmt::Display;
 
-use kv_client::input::arguments::{items, trim};
+use kv_client::internal::input::arguments::{items, trim};
 
 use super::syntax::Kind;
 use super::table::{self, Flag};
@@ -86,7 +86,9 @@ impl FlagValues {
             // Skip `version`, because container images use ETCD_VERSION for their own purposes.
             let mut flags = table::flags().filter(|flag| !matches!(flag.name, "version" | "help"));
             let Some(flag) = flags.find(|flag| flag.env_var() == name) else {
-                unknown.push(name);
+                if !self.add_backup_setting(&name["ETCD_".len()..], trim(&value.to_string_lossy())) {
+                    unknown.push(name);
+                }
                 continue;
             };
             let origin = format!("environment variable {name}");
@@ -106,6 +108,17 @@ impl FlagValues {
             ));
         }
         Ok(())
+    }
+
+    /// Accepts a setting of the continuous backup that was written among etcd's, unless a flag sets it too. Ignoring it
+    /// would leave the cluster without the backup that its operator expects.
+    pub(super) fn add_backup_setting(&mut self, key: &str, text: &str) -> bool {
+        let name = key.to_ascii_lowercase().replace('_', "-");
+        let is_backup_setting = name.starts_with("backup-") && is_kvd_switch(&name).is_some();
+        if is_backup_setting {
+            self.kvd_flags.entry(name).or_insert_with(|| text.to_owned());
+        }
+        is_backup_setting
     }
 
     pub(super) fn set(&mut self, flag: Flag, text: &str, origin: String) -> Result<(), String> {

@@ -14,7 +14,7 @@ impl Target {
 }
 
 fn check(input: &[u8]) -> bool {
-    let Ok(text) = kv_client::input::text::decode(input) else { return false };
+    let Ok(text) = kv_client::internal::input::text::decode(input) else { return false };
     let parsed =
         yaml::parse("FILE", &text).inspect_err(|error| assert!(error.starts_with("FILE: "), "{error}"));
     let Ok(mut values) = parsed else { return false };

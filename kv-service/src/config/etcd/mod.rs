@@ -21,9 +21,9 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use clap::error::ErrorKind;
-use kv_client::escape::printable;
+use kv_client::internal::escape::printable;
 
-use super::extra::TUNING;
+use super::metadata::TUNING;
 use super::{RollbackConfig, Settings};
 use flag_values::FlagValues;
 pub(super) use translation::Translation;
@@ -99,6 +99,11 @@ pub(super) fn translate(
         }
         if TUNING.contains(&setting) {
             translation.unset(setting);
+        } else if restricts_access(setting) {
+            return Err(to_clap_error(format!(
+                "{variable} has no effect with the kvd etcd command, which would leave a port less protected than \
+                 intended: unset it, and pass --{setting} or the corresponding etcd flag"
+            )));
         } else if !SHARED_VARIABLES.contains(&setting) && !setting.starts_with("tls-") {
             translation.warnings.push(format!(
                 "{variable} has no effect with the kvd etcd command: use the corresponding flag instead"
@@ -106,6 +111,12 @@ pub(super) fn translate(
         }
     }
     Ok(translation)
+}
+
+fn restricts_access(setting: &str) -> bool {
+    let is_for_a_port = setting.starts_with("client-") || setting.starts_with("peer-");
+    let restricts = ["-ca", "-crl", "-tls-only"].iter().any(|end| setting.ends_with(end));
+    (is_for_a_port && restricts) || setting.contains("allowed-")
 }
 
 /// Reads the same sources as [`translate`], without checking that a node could start with these settings.
@@ -136,7 +147,14 @@ fn merge_sources(mut values: FlagValues, variables: &[(OsString, OsString)]) -> 
         return Ok(values);
     };
     let mut file = yaml::read(path)?;
-    file.kvd_flags.clone_from(&values.kvd_flags);
+    file.kvd_flags.extend(values.kvd_flags.clone());
+    for (name, value) in variables {
+        if let Some(key) =
+            name.to_str().and_then(|name| name.strip_prefix("ETCD_")).filter(|_| !value.is_empty())
+        {
+            file.add_backup_setting(key, &value.to_string_lossy());
+        }
+    }
     let mut unused = Vec::new();
     for flag in table::flags().filter(|flag| flag.name != "config-file") {
         unused.extend(values.text(flag.name).map(|_| format!("--{}", flag.name)));

@@ -8,24 +8,23 @@ use clap::Args;
 use super::cluster::{self, ADVERTISE_PEER_URLS, DEFAULT_TOKEN, INITIAL_CLUSTER, Members};
 use super::flag_values::FlagValues;
 use super::table;
-use crate::config::{MomentArgs, Settings};
+use crate::config::{RestorePointArgs, Settings};
 
-/// Additional options of [`SnapshotCommand::Verify`](crate::config::SnapshotCommand::Verify).
 #[derive(Clone, Debug, Default, Args)]
 #[command(about = None, long_about = None)]
 #[non_exhaustive]
-pub struct VerifyArgs {
+pub(crate) struct VerifyArgs {
     /// Accept an etcd snapshot without a valid hash, such as a copy of member/snap/db. A kvd backup is always checked
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set,
           default_value_t = false, default_missing_value = "true")]
     pub skip_hash_check: bool,
 }
 
-/// Additional options of [`SnapshotCommand::Restore`](crate::config::SnapshotCommand::Restore).
+/// The flags of `kvd snapshot restore` that are not settings of a node.
 #[derive(Clone, Debug, Default, Args)]
 #[command(about = None, long_about = None, next_help_heading = "Restore options")]
 #[non_exhaustive]
-pub struct RestoreArgs {
+pub(crate) struct RestoreArgs {
     /// How to check the file.
     #[command(flatten)]
     pub verify: VerifyArgs,
@@ -42,14 +41,18 @@ pub struct RestoreArgs {
     /// Peer URLs of this node [default: localhost, port 2380]
     #[arg(long, value_name = "URL,…")]
     initial_advertise_peer_urls: Option<String>,
-    /// Advance the revision by this amount, in case clients have seen revisions newer than the backup. Requires
-    /// --mark-compacted
+    /// Advance the revision by exactly this amount. Use it for an etcd snapshot if clients have seen newer revisions.
+    /// Requires --mark-compacted
     #[arg(long, value_name = "COUNT", default_value_t = 0)]
     pub bump_revision: u64,
     /// Compact the history up to the new revision. Requires --bump-revision
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set,
           default_value_t = false, default_missing_value = "true")]
     mark_compacted: bool,
+    /// Keep the revisions and history of a kvd backup. Fencing tokens then repeat, unless the old cluster took no write
+    /// after the backup
+    #[arg(long, conflicts_with_all = ["bump_revision", "salvage"])]
+    pub keep_revisions: bool,
     /// Restore only the latest revision. This saves memory in the new cluster, and during a restore from a file
     #[arg(long)]
     pub without_history: bool,
@@ -69,7 +72,7 @@ pub struct RestoreArgs {
     initial_memory_map_size: Option<u64>,
     /// The restore point of a continuous backup.
     #[command(flatten)]
-    pub moment: MomentArgs,
+    pub moment: RestorePointArgs,
     /// The name and peer address of each member of the new cluster. Empty unless `etcdutl` flags are used.
     #[arg(skip)]
     pub members: Vec<(String, String)>,
@@ -113,7 +116,7 @@ impl RestoreArgs {
         let Members { local_urls: own, others } = Members::read(&values, false)?;
         settings.name = cluster::name(&values).to_owned();
         if self.data_dir.is_some() || !is_set("dir") {
-            settings.folder.dir = self.data_dir.clone().unwrap_or_else(|| cluster::dir(&values).into());
+            settings.dir = self.data_dir.clone().unwrap_or_else(|| cluster::dir(&values).into());
         }
         settings.advertise_client.get_or_insert_with(|| settings.client.reachable());
         self.nests = self.data_dir.is_some();

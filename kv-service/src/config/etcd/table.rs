@@ -319,7 +319,7 @@ const TABLE: &[Group] = &[
         &[("client-cert-file", Text), ("client-key-file", Text)],
         Ignored("kvd does not connect to its own client port"),
     ),
-    (&[("self-signed-cert-validity", Number)], Ignored("kvd creates a new certificate at each start")),
+    (&[("self-signed-cert-validity", Number)], Ignored("a certificate that kvd generates does not expire")),
     (&[("bcrypt-cost", Number)], Converted("sets `--bcrypt-cost`; default 10, at most 16")),
     (
         &[("log-outputs", Text), ("log-output", Text)],
@@ -327,7 +327,7 @@ const TABLE: &[Group] = &[
     ),
     (
         &[("enable-log-rotation", Switch), ("log-rotation-config-json", Text)],
-        IgnoredIfOn("kvd does not rotate log files, so it logs to standard error instead of the file"),
+        Converted("sets `--log-rotation`"),
     ),
     (&[("logger", Text), ("log-package-levels", Text)], Ignored("kvd has one logger")),
     (

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::table::Treatment;
 use super::*;
-use crate::config::{Action, Command, CommandLine, Invocation, Settings, SnapshotCommand};
+use crate::config::{Command, CommandLine, Settings, SnapshotCommand};
 
 /// Returns the output of `kvd config etcd` with its warnings. Arguments that start with `ETCD_` are passed as
 /// environment variables.
@@ -17,8 +17,8 @@ fn config(line: &str) -> Result<String, String> {
     let flags: Vec<_> = flags.into_iter().map(Into::into).collect();
     let parsed =
         translate(&flags, &variables).and_then(|settings| CommandLine::from_translation("config", settings));
-    let CommandLine { action, sources } = parsed.map_err(|error| error.to_string())?;
-    let Action::ShowConfig(node) = action else { panic!("another command") };
+    let CommandLine { command, sources } = parsed.map_err(|error| error.to_string())?;
+    let Command::Config(node) = command else { panic!("another command") };
     let config = node.resolve(&sources)?;
     let text = node.render_effective(&sources, Some(&config)) + &node.warnings(&sources).join("\n");
     Ok(text.replace('"', "").split(' ').filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" "))
@@ -133,7 +133,7 @@ fn values_keep_the_meaning_that_they_have_in_etcd() {
         ("--feature-gates=SetMemberLocalAddr=true", "set --peer-skip-client-san-verification"),
         ("--log-level=fatal", "log = error"),
         ("--log-outputs=default,stdout,/a.log", "log-to = [stderr, stdout, /a.log]"),
-        ("--log-outputs=/a.log --enable-log-rotation", "log-to = [stderr]"),
+        ("--log-outputs=/a.log --enable-log-rotation", "log-to = [/a.log]"),
         ("--warning-unary-request-duration=2s --experimental-warning-apply-duration=1s", "slow-request = 1s"),
         ("--feature-gates=FastLeaseKeepAlive=true", "etcd-folder = true"),
         ("--advertise-client-urls=http://0.0.0.0:1", "advertise-client = 127.0.0.1:1"),
@@ -359,16 +359,11 @@ fn flags_map_to_real_settings_and_security_flags_are_never_ignored() {
 #[test]
 fn a_restore_takes_the_flags_and_the_defaults_of_etcdutl() {
     let restore = |flags: &str| {
-        let invocation =
-            Invocation::parse(format!("kvd snapshot restore f {flags}").split(' ').map(Into::into)).ok()?;
-        let Command::Snapshot(SnapshotCommand::Restore { args, .. }) = &invocation.command else {
-            return None;
-        };
-        let config = invocation.check(args.settings.clone()).unwrap();
-        Some(
-            format!("{} {} {:?}", config.name, config.dir.display(), invocation.restore.members)
-                .replace('"', ""),
-        )
+        let argv = format!("kvd snapshot restore f {flags}");
+        let CommandLine { command, sources } = CommandLine::parse(argv.split(' ').map(Into::into)).ok()?;
+        let Command::Snapshot(SnapshotCommand::Restore { node, args, .. }) = &command else { return None };
+        let config = node.resolve(&sources).unwrap();
+        Some(format!("{} {} {:?}", config.name, config.dir.display(), args.members).replace('"', ""))
     };
     assert_eq!(restore("--dir d --skip-hash-check").unwrap(), "n1 d []");
     assert_eq!(
@@ -426,4 +421,18 @@ fn an_ignored_env_var_causes_a_warning() {
         translate(&[], &variables).unwrap().warnings,
         ["KV_QUOTA has no effect with the kvd etcd command: use the corresponding flag instead"]
     );
+}
+
+#[test]
+fn a_backup_setting_among_the_keys_of_etcd_takes_effect() {
+    let values = yaml::parse("file", "backup_to: /backups\nbackup-dir: /other\n").unwrap();
+    assert_eq!(values.kvd_flag("backup-to"), Some("/backups"));
+    assert_eq!(values.warnings, ["ignoring file: backup-dir: etcd has no such setting"]);
+}
+
+#[test]
+fn a_variable_that_would_restrict_access_is_refused_unless_kvctl_reads_it() {
+    let outcome = |name: &str| translate(&[], &[(name.into(), "file".into())]).map(drop);
+    assert!(outcome("KV_CLIENT_CA").unwrap_err().to_string().contains("--client-ca"));
+    assert!(outcome("KV_TLS_CA").is_ok() && outcome("KV_NAME").is_ok());
 }

@@ -414,11 +414,13 @@ impl Translation {
         }
         let format = if values.text("log-format") == Some("console") { "human" } else { "json" };
         self.set("log-format", format, values.origin("log-format"));
-        let rotates = values.is_on("enable-log-rotation");
+        if values.is_on("enable-log-rotation") {
+            let json = "log-rotation-config-json";
+            self.set("log-rotation", values.text(json).unwrap_or("{}"), values.origin(json));
+        }
         let output = |output: String| match &*output {
             "stdout" => output,
             "default" | "systemd/journal" => "stderr".to_owned(),
-            _ if rotates => "stderr".to_owned(),
             _ => output.trim_start_matches("file://").to_owned(),
         };
         let flag = if values.contains("log-outputs") { "log-outputs" } else { "log-output" };

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use kv_client::input::text::decode;
+use kv_client::internal::input::text::decode;
 
 use self::tree::Value;
 use super::flag_values::FlagValues;
@@ -74,7 +74,7 @@ fn add_section<'a>(
             let text = flag_text(value, flag.kind)
                 .ok_or_else(|| format!("{origin} is a section (expected a value)"))?;
             values.set(flag, &text, origin)?;
-        } else {
+        } else if !flag_text(value, Kind::Text).is_some_and(|text| values.add_backup_setting(&key, &text)) {
             values.warnings.push(format!("ignoring {origin}: etcd has no such setting"));
         }
     }

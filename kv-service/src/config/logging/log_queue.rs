@@ -7,9 +7,11 @@
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Write};
-use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::thread;
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 const CAPACITY_BYTES: usize = 1 << 20;
 
@@ -59,8 +61,7 @@ impl State {
 }
 
 fn state() -> MutexGuard<'static, State> {
-    // A panic never leaves the state invalid, so a poisoned lock is safe to use.
-    STATE.lock().unwrap_or_else(PoisonError::into_inner)
+    STATE.lock()
 }
 
 /// Replaces standard error. Only the first call has an effect.
@@ -101,7 +102,7 @@ pub(crate) fn flush() {
         if now >= until {
             return;
         }
-        state = WRITTEN.wait_timeout(state, until - now).unwrap_or_else(PoisonError::into_inner).0;
+        WRITTEN.wait_until(&mut state, until);
     }
 }
 
@@ -134,7 +135,7 @@ fn write_lines() {
         let is_written = match OUTPUTS.get() {
             None => output.write(&line),
             Some(outputs) => {
-                let mut outputs = outputs.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut outputs = outputs.lock();
                 outputs.iter_mut().map(|output| output.write(&line)).filter(|is_written| !is_written).count()
                     == 0
             }
@@ -163,7 +164,7 @@ fn next_line() -> Vec<u8> {
             state.writing_since = Some(Instant::now());
             return line;
         }
-        state = NOT_EMPTY.wait(state).unwrap_or_else(PoisonError::into_inner);
+        NOT_EMPTY.wait(&mut state);
     }
 }
 

@@ -47,7 +47,7 @@ fn disk(fixture: &TempDir) -> SimFs {
 }
 
 /// Performs the same file operations as a node does at startup.
-fn start(disk: &SimFs) -> Result<Migration, FolderError> {
+fn start(disk: &SimFs) -> Result<Migration, DataDirError> {
     let directory = DataDirectory::lock_on(disk.clone(), Path::new(DIR))?;
     let migration = Migration::detect(&directory)?;
     directory.open(
@@ -126,10 +126,10 @@ fn nodes_with_different_snapshots_of_format_0_reach_the_same_state() {
 }
 
 #[test]
-fn a_directory_of_format_1_still_works_with_older_peers() {
+fn a_directory_of_format_1_is_not_taken_for_format_0() {
     for name in ["1b1be66-log", "1b1be66-snapshot"] {
         let disk = disk(&unpack(name));
-        assert_eq!(start(&disk).unwrap().transport_options().oldest_protocol, 1);
+        start(&disk).unwrap();
         assert_eq!(start(&disk).unwrap(), Migration { has_format_0: false, is_complete: true });
     }
 }

@@ -19,8 +19,8 @@ use super::open_verified;
 use crate::backup::clock_behind_warning;
 use crate::node::StartError;
 use crate::node::data_dir::{DataDirectory, LOG, Opened, SNAPSHOTS, Transition, error_sinks};
-use crate::store::Store;
 use crate::store::wall_clock::system_ms;
+use crate::store::{Store, revision_clock};
 
 /// Advances the store's counters if the node was recovered since it last ran.
 pub(in crate::daemon) fn complete<F: Fs>(
@@ -69,7 +69,8 @@ fn advance_counters<F: Fs>(
     let configuration = Configuration::new(version, members.collect())?;
     // Without an explicit bump, the new revision is derived from the system clock.
     if bump.is_none()
-        && let Some(warning) = clock_behind_warning(system_ms(), store.stats().revision / 1000)
+        && let Some(warning) =
+            clock_behind_warning(system_ms(), revision_clock::earliest_ms(store.stats().revision))
     {
         tracing::warn!("{warning}");
     }

@@ -9,11 +9,10 @@ use raft_net::connector::Connector;
 
 use super::{PreparedRecovery, RecoverError};
 use crate::backup::salvage;
-use crate::config::NodeConfig;
+use crate::config::Config;
 use crate::daemon::plan::{Force, Plan};
 use crate::node::StartError;
-use crate::node::data_dir::{DataDirectory, FlagMarker, FolderError};
-use crate::store::MIN_BUMP;
+use crate::node::data_dir::{DataDirError, DataDirectory, FlagMarker};
 
 const BLOCKED_ADVICE: &str = "Recovery stays blocked until this node starts without --force-new-cluster. To start as a member of the \
      existing cluster, remove --force-new-cluster";
@@ -21,7 +20,7 @@ const BLOCKED_ADVICE: &str = "Recovery stays blocked until this node starts with
 pub(in crate::daemon) async fn force_once<F: Fs>(
     plan: Plan,
     directory: &DataDirectory<F>,
-    config: &NodeConfig,
+    config: &Config,
     connector: &Arc<dyn Connector>,
     new_cluster: ClusterId,
 ) -> Result<(), StartError> {
@@ -64,13 +63,13 @@ pub(in crate::daemon) async fn force_once<F: Fs>(
 async fn recover<F: Fs>(
     force: Force,
     directory: &DataDirectory<F>,
-    config: &NodeConfig,
+    config: &Config,
     connector: &Arc<dyn Connector>,
     new_cluster: ClusterId,
 ) -> Result<(), StartError> {
     let failed = |error: RecoverError| {
         let reason = if error.is_corruption() {
-            let problem = FolderError::without_advice(&error);
+            let problem = DataDirError::without_advice(&error);
             format!("{problem}. First remove --force-new-cluster. {}", salvage::advice(directory.path()))
         } else {
             format!("{error}. To start as a member of the existing cluster, remove --force-new-cluster")
@@ -88,7 +87,7 @@ async fn recover<F: Fs>(
             return Err(StartError::NotForced { reason: format!("{error}. {BLOCKED_ADVICE}") });
         }
     }
-    let Report { dropped, last, .. } = recovery.apply(directory, Some(MIN_BUMP)).map_err(failed)?;
+    let Report { dropped, last, .. } = recovery.apply(directory, None).map_err(failed)?;
     let dropped: Vec<_> = dropped.iter().map(|member| member.name.as_str()).collect();
     tracing::warn!(
         %new_cluster, %last, ?dropped,

@@ -129,8 +129,8 @@ pub(super) async fn check_members(
     let mut responses = Vec::new();
     while let Some(response) = queries.next().await {
         let Some(other) = response? else { continue };
-        check_status(&other.report.status, report).map_or(Ok(()), Err)?;
-        if other.report.status.cluster_id == old_cluster {
+        check_status(&other.status, report).map_or(Ok(()), Err)?;
+        if other.status.cluster_id == old_cluster {
             responses.push(other);
         }
     }
@@ -144,7 +144,7 @@ pub(super) async fn check_members(
 fn check_majority(members: &Configuration, report: &Report, responses: &[StatusMessage]) -> Option<Alive> {
     let can_vote = |id: NodeId| {
         id == report.survivor.id
-            || responses.iter().any(|other| other.report.status.node_id == id.to_string() && other.can_vote())
+            || responses.iter().any(|other| other.status.node_id == id.to_string() && other.can_vote())
     };
     let voters =
         members.members().iter().filter(|member| members.quorum().contains(member.id) && can_vote(member.id));
@@ -156,18 +156,17 @@ fn check_majority(members: &Configuration, report: &Report, responses: &[StatusM
 
 /// Returns an objection if `other` is a voter with a usable log that is more up to date. `[Raft §5.4.1]`
 fn check_newer_log(other: &StatusMessage, report: &Report) -> Option<Alive> {
-    let NodeStatus { log, members, node_id, .. } = &other.report.status;
+    let NodeStatus { log, members, node_id, .. } = &other.status;
     let is_voter = members.iter().any(|member| member.node_id == *node_id && member.voter);
     let is_newer = match &other.fitness {
         Some(fitness) => {
             fitness.is_usable
                 && (fitness.last_term, log.last_index) > (report.last.term.0, report.last.index.0)
         }
-        // Older releases do not report the term of their last entry.
+        // The client port does not report the term of their last entry.
         None => other.can_vote() && log.commit_index > report.last.index.0,
     };
-    (is_voter && is_newer)
-        .then(|| Alive::NewerLog { by: label(&other.report.status), last_index: log.last_index })
+    (is_voter && is_newer).then(|| Alive::NewerLog { by: label(&other.status), last_index: log.last_index })
 }
 
 fn label(status: &NodeStatus) -> String {
@@ -175,7 +174,7 @@ fn label(status: &NodeStatus) -> String {
 }
 
 /// Fetches a node's status, or `None` if nothing responds. Tries the peer port first, which needs no authentication, and then the
-/// client port: older releases serve the status only there, and the operator may only have client certificates.
+/// client port: the operator may only have client certificates.
 async fn fetch_status(
     connector: Arc<dyn Connector>,
     peer: String,
@@ -183,11 +182,10 @@ async fn fetch_status(
 ) -> Result<Option<StatusMessage>, Alive> {
     let local = anonymous_identity("kvd recover");
     let problem = match Dialer::new(&*connector, &local, TIMEOUT).open_stream(&peer).await {
-        Ok(Some(stream)) => match query_status(stream).await {
+        Ok(stream) => match query_status(stream).await {
             Some(status) => return Ok(Some(status)),
             None => Some("the status request failed".to_owned()),
         },
-        Ok(None) => Some("its kvd release is too old".to_owned()),
         Err(error) if is_unreachable(&error) || is_proxy_without_backend(&*connector, &peer).await => None,
         Err(error) => Some(error.to_string()),
     };
@@ -196,7 +194,7 @@ async fn fetch_status(
         return peer_result;
     }
     match fetch_via_client_port(Arc::clone(&connector), client).await {
-        Ok(status) => Ok(Some(StatusMessage { report: status.into(), fitness: None, watched_from: None })),
+        Ok(status) => Ok(Some(StatusMessage { status, fitness: None, watched_from: None })),
         Err(NodeError { address, problem })
             if is_no_response(&problem) || is_proxy_without_backend(&*connector, &address).await =>
         {
@@ -247,6 +245,8 @@ fn check_status(other: &NodeStatus, report: &Report) -> Option<Alive> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use kv_client::protocol::MemberStatus;
     use raft_core::configuration::{Member, MemberRole};
     use raft_core::types::{ClusterId, EntryId, LogIndex, Term};
@@ -294,7 +294,7 @@ mod tests {
         status.log.last_index = last_index;
         StatusMessage {
             watched_from: None,
-            report: status.into(),
+            status,
             fitness: Some(Fitness { last_term, can_vote: is_usable, is_usable, has_diverged: false }),
         }
     }
@@ -321,16 +321,16 @@ mod tests {
             assert_eq!(check_newer_log(&voter(2, last, false), &report()), None);
         }
         let mut learner = voter(2, (3, 9), true);
-        learner.report.status.members[0].voter = false;
+        learner.status.members[0].voter = false;
         assert_eq!(check_newer_log(&learner, &report()), None);
     }
 
     #[test]
     fn only_an_up_to_date_node_can_prove_that_the_survivor_was_removed() {
-        assert!(matches!(verdict(7, &["2", "3"], Some("2")), Some(Alive::Unlisted { .. })));
-        assert!(matches!(verdict(6, &["2", "3"], Some("2")), Some(Alive::Led { .. })));
+        assert_matches!(verdict(7, &["2", "3"], Some("2")), Some(Alive::Unlisted { .. }));
+        assert_matches!(verdict(6, &["2", "3"], Some("2")), Some(Alive::Led { .. }));
         assert_eq!(verdict(0, &[], None), None, "a new node knows no members yet");
-        assert!(matches!(verdict(7, &[SURVIVOR_ID, "2"], Some("2")), Some(Alive::Led { .. })));
+        assert_matches!(verdict(7, &[SURVIVOR_ID, "2"], Some("2")), Some(Alive::Led { .. }));
         assert_eq!(verdict(7, &[SURVIVOR_ID, "2"], Some(SURVIVOR_ID)), None);
     }
 }

@@ -1,4 +1,4 @@
-use raft_core::configuration::{ExtraChange, MemberChange};
+use raft_core::configuration::{MemberChange, MembershipChange};
 
 use super::*;
 
@@ -29,9 +29,11 @@ fn reserve(number: u64, peer: &str, is_learner: bool) -> Edit {
 }
 
 fn apply(members: &Configuration, edit: &Edit) -> Result<Configuration, Denial> {
-    let ((member, details), mut extra) = (edit.plan(members, Some(1))?, ExtraChange::default());
-    extra.notes.insert(member.id, details.encode());
-    Ok(members.changed_with(&[MemberChange::Put(member)], &extra).unwrap())
+    let (member, details) = edit.plan(members, Some(1))?;
+    let mut change = MembershipChange::default();
+    change.notes.insert(member.id, details.encode());
+    change.members.push(MemberChange::Put(member));
+    Ok(members.changed(change).unwrap())
 }
 
 #[test]

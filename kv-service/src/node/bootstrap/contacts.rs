@@ -21,7 +21,7 @@ pub(crate) const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Replaces [`GREETING_TIMEOUT`] for a node that is known to be running, and bounds the timeout for a slow node.
 pub(crate) const MAX_GREETING_TIMEOUT: Duration = Duration::from_secs(12);
 /// The delay between handshakes with the same node.
-pub(super) const GREETING_INTERVAL: Duration = Duration::from_millis(250);
+pub(crate) const GREETING_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The state of the connection to the node at an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -169,18 +169,19 @@ async fn poll_peer<F: Future<Output = Option<Reservation>>>(
                 }
             }
             Err(error) => {
-                // etcd rejects a greeting as invalid HTTP, or keeps waiting for the end of its first line.
-                let is_etcd =
-                    matches!(error, ConnectionError::Preamble(_) | ConnectionError::HandshakeTimeout(_))
-                        && matches!(
-                            timeout(GREETING_TIMEOUT, etcd_cluster_id(&*connector, &address)).await,
-                            Ok(Ok(_))
-                        );
+                let is_etcd = runs_etcd(&*connector, &address, &error).await;
                 drop(report(Contact::Unreachable { error: error.to_string(), is_etcd }, None).await);
             }
         }
         sleep(GREETING_INTERVAL).await;
     }
+}
+
+/// Whether a greeting failed with `error` because etcd listens at `address`.
+pub(crate) async fn runs_etcd(connector: &dyn Connector, address: &str, error: &ConnectionError) -> bool {
+    // etcd rejects a greeting as invalid HTTP, or keeps waiting for the end of its first line.
+    matches!(error, ConnectionError::Preamble(_) | ConnectionError::HandshakeTimeout(_))
+        && matches!(timeout(GREETING_TIMEOUT, etcd_cluster_id(connector, address)).await, Ok(Ok(_)))
 }
 
 #[cfg(test)]
@@ -205,9 +206,9 @@ mod tests {
     async fn a_peer_is_found_although_every_handshake_exceeds_the_timeout() {
         let network = MemoryNetwork::default();
         let mut listener = network.listen("b:1");
-        tokio::spawn(
-            async move { raft_net::answer_greetings(&mut listener, &anonymous_identity("b")).await },
-        );
+        tokio::spawn(async move {
+            raft_net::answer_greetings(&mut listener, &anonymous_identity("b"), |_| {}).await
+        });
         let connector: Arc<dyn Connector> = Arc::new(SlowHandshakes(network));
         let mut contacts = Contacts::new(&connector, &anonymous_identity("a"), ["b:1".to_owned()].into());
         let began = Instant::now();

@@ -16,6 +16,10 @@
 //!
 //! Invariant (a quorum outlives a learner): if the new cluster was created from a learner, the old voters may still
 //! have a quorum. A member therefore keeps running if it has seen its own cluster working since that recovery.
+//!
+//! Invariant (a quorum outlives a restore): a backup does not name its cluster, so a restored node counts as a restore of
+//! this cluster if it has the recorded name and address of a voter. A member yields to it only if the member finds no
+//! working quorum, and has seen none beside that restore. The restored node's side is in `daemon::first_start`.
 
 #[cfg(test)]
 mod table;
@@ -30,8 +34,8 @@ use raft_core::types::{ClusterId, NodeId};
 use raft_net::handshake::{NodeLabel, Refusal};
 
 use super::contacts::{Contact, Reservation, Responses};
-use super::introduction::Introduction;
-use super::reason::{Objection, Reason, Survivor};
+use super::introduction::{Introduction, Statement};
+use super::reason::{Objection, Reason, Survivor, SurvivorKind};
 use super::rules::{Renaming, ReservedId, Rules};
 
 /// How long a node that lists only itself waits before creating a cluster, in case an existing cluster dials it.
@@ -59,8 +63,8 @@ pub(crate) enum Directory<'a> {
     Member {
         members: Option<&'a Configuration>,
         is_superseded: bool,
-        /// Clusters that were recovered from one of this cluster's learners. This cluster kept its quorum, so they do
-        /// not supersede it.
+        /// Clusters that were recovered from a learner, or restored in a voter's place. This cluster kept its quorum, so
+        /// they do not supersede it.
         outlived: &'a [ClusterId],
     },
 }
@@ -211,22 +215,40 @@ fn resume(
     }
     let survivors: Vec<_> = responses
         .responders()
-        .filter_map(|(address, peer, _)| survivor(cluster_id, members?, address, peer))
+        .filter_map(|(address, peer, _)| survivor(cluster_id, &local.peer_address, members?, address, peer))
         .collect();
     let superseded = |by: &Survivor| {
         Decision::Refuse(Objection::Superseded { old_cluster: cluster_id, by: Some(by.clone()) })
     };
-    if let Some(voter) = survivors.iter().find(|survivor| survivor.was_voter) {
+    let rival = |kind| {
+        survivors.iter().find(|survivor| survivor.kind == kind && !outlived.contains(&survivor.cluster_id))
+    };
+    if let Some(voter) = survivors.iter().find(|survivor| survivor.kind == SurvivorKind::Voter) {
         return superseded(voter);
     }
-    if responses.responders().any(|(_, peer, _)| peer.cluster_id == local.cluster_id) {
+    let running: Vec<_> = responses
+        .responders()
+        .filter_map(|(_, peer, _)| (peer.cluster_id == local.cluster_id).then_some(peer.id))
+        .collect();
+    let others_have_quorum = match members {
+        Some(members) => members.quorum().agrees(|id| id != local.id && running.contains(&id)),
+        None => !running.is_empty(),
+    };
+    if others_have_quorum {
         return Decision::Run(local.id);
     }
     if let Some(address) = responses.pending().filter(|_| waited < MEMBER_WAIT) {
         return Decision::Wait(Reason::Dialing { address: address.clone() });
     }
+    // Enforces invariant `a quorum outlives a restore`.
+    if let Some(restored) = rival(SurvivorKind::Restore) {
+        return superseded(restored);
+    }
+    if !running.is_empty() {
+        return Decision::Run(local.id);
+    }
     // Enforces invariant `a quorum outlives a learner`: at this point, no other member of this cluster has responded.
-    if let Some(learner) = survivors.iter().find(|survivor| !outlived.contains(&survivor.cluster_id)) {
+    if let Some(learner) = rival(SurvivorKind::Learner) {
         return superseded(learner);
     }
     let members = members.map_or(&[][..], Configuration::members);
@@ -290,9 +312,10 @@ fn check_version_and_name(rules: Rules, local: &Introduction, members: &Configur
 }
 
 /// Returns the peer at `address` as a [`Survivor`] if its response proves that it was recovered from this node's
-/// cluster.
+/// cluster, or restored in the place of one of its voters.
 pub(super) fn survivor(
     local_cluster: ClusterId,
+    local_address: &str,
     members: &Configuration,
     address: &str,
     peer: &Introduction,
@@ -300,13 +323,21 @@ pub(super) fn survivor(
     // Enforces invariant `strict evidence`.
     let is_member =
         members.members().iter().any(|member| member.id == peer.id && member.peer_address == address);
-    let cluster_id = peer.cluster_id.filter(|_| is_member && peer.was_recovered_from(local_cluster))?;
-    Some(Survivor {
-        peer: peer.label(),
-        address: address.to_owned(),
-        cluster_id,
-        was_voter: members.quorum().contains(peer.id),
-    })
+    let is_voter = |id| members.quorum().contains(id);
+    let (cluster_id, kind) = if is_member {
+        let kind = if is_voter(peer.id) { SurvivorKind::Voter } else { SurvivorKind::Learner };
+        (peer.cluster_id.filter(|_| peer.was_recovered_from(local_cluster))?, kind)
+    } else {
+        // A cluster that needs a voter at this node's address may be the earlier one, left on a stale disk.
+        if peer.statements.contains(&Statement::Voter(local_address.to_owned())) {
+            return None;
+        }
+        let displaced = members.member_named(&peer.name).filter(|member| is_voter(member.id))?;
+        let has_its_address = displaced.peer_address == address && peer.peer_address == address;
+        let restored = peer.restored_cluster().filter(|id| has_its_address && *id != local_cluster)?;
+        (restored, SurvivorKind::Restore)
+    };
+    Some(Survivor { peer: peer.label(), address: address.to_owned(), cluster_id, kind })
 }
 
 /// Decides what a restored node should do if a listed node already belongs to a cluster.
@@ -348,9 +379,11 @@ fn existing_cluster(local: &Introduction, responses: &Responses) -> Option<Reaso
 /// Decides whether to create a cluster, given that no listed node belongs to one. After a restore, `version` is the
 /// backup's cluster version, which every restored node supports.
 fn decide_creation(local: &Introduction, responses: &Responses, version: Option<u32>) -> Decision {
-    let obstacle = (!local.lists_itself())
-        .then_some(Reason::JoinsExisting)
-        .or_else(|| responses.responders().find_map(|(address, peer, _)| mismatch(local, address, peer)))
+    let mismatch = responses.responders().find_map(|(address, peer, _)| mismatch(local, address, peer));
+    let needs_restore = matches!(mismatch, Some(Reason::PeerIsRestored { .. }));
+    let obstacle = (!local.lists_itself() && !needs_restore)
+        .then(|| Reason::JoinsExisting { failure: first_failure(local, responses) })
+        .or(mismatch)
         .or_else(|| duplicate_node(local, responses))
         .or_else(|| missing_response(local, responses))
         .or_else(|| other_founder(local));
@@ -370,6 +403,15 @@ fn decide_creation(local: &Introduction, responses: &Responses, version: Option<
 
 fn mismatch(local: &Introduction, address: &str, other: &Introduction) -> Option<Reason> {
     let (peer, address) = (other.label(), address.to_owned());
+    if other.restored_cluster().is_some() {
+        // The peer is about to show its cluster, or to exit.
+        return Some(Reason::Dialing { address });
+    }
+    match (local.has_snapshot(), other.has_snapshot()) {
+        (true, false) => return Some(Reason::PeerIsEmpty { peer, address }),
+        (false, true) => return Some(Reason::PeerIsRestored { peer, address }),
+        _ => {}
+    }
     if other.join != local.join {
         return Some(Reason::OtherList {
             peer,
@@ -405,6 +447,14 @@ fn missing_response(local: &Introduction, responses: &Responses) -> Option<Reaso
             Some(Reason::Unreachable { address: address.clone(), error: error.clone() })
         }
         Some(Contact::Dialing) | None => Some(Reason::Dialing { address: address.clone() }),
+    })
+}
+
+/// Why a listed node does not answer, which may be this node's certificate.
+fn first_failure(local: &Introduction, responses: &Responses) -> Option<String> {
+    local.others().find_map(|address| match responses.contacts.get(address)? {
+        Contact::Unreachable { error, .. } => Some(format!("{address}: {error}")),
+        _ => None,
     })
 }
 

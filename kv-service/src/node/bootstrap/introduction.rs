@@ -14,6 +14,8 @@ use raft_net::handshake::{Hello, NodeLabel};
 const TOKEN_PREFIX: &str = "with the token ";
 const SNAPSHOT_PREFIX: &str = "with the snapshot ";
 const ANCESTOR_PREFIX: &str = "with the ancestor ";
+const RESTORE_PREFIX: &str = "with the restore ";
+const VOTER_PREFIX: &str = "with the voter ";
 
 /// Metadata that a node sends along with its addresses. The string forms are part of the peer protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,6 +26,11 @@ pub(crate) enum Statement {
     Snapshot(String),
     /// The node was recovered from this cluster after quorum loss.
     Ancestor(ClusterId),
+    /// A restore of a backup on this node created this cluster. Until the node is ready to serve, its greeting has no
+    /// cluster id of its own, so that no node joins it.
+    Restore(ClusterId),
+    /// Accompanies `Restore`: when the node started, its cluster had another voter at this address.
+    Voter(String),
     /// An unknown statement from a newer release.
     Other(String),
 }
@@ -33,14 +40,14 @@ impl Statement {
     fn parse(item: &str) -> Option<Self> {
         let text = item.strip_prefix("with ")?;
         let after = |start| item.strip_prefix(start).map(str::to_owned);
-        let ancestor = after(ANCESTOR_PREFIX).and_then(|id| u128::from_str_radix(&id, 16).ok());
-        let known =
-            after(TOKEN_PREFIX).map(Self::Token).or_else(|| after(SNAPSHOT_PREFIX).map(Self::Snapshot));
-        Some(
-            known
-                .or(ancestor.map(|id| Self::Ancestor(ClusterId(id))))
-                .unwrap_or_else(|| Self::Other(text.to_owned())),
-        )
+        let id_after = |start| u128::from_str_radix(&after(start)?, 16).ok().map(ClusterId);
+        let known = after(TOKEN_PREFIX)
+            .map(Self::Token)
+            .or_else(|| after(SNAPSHOT_PREFIX).map(Self::Snapshot))
+            .or_else(|| after(VOTER_PREFIX).map(Self::Voter))
+            .or_else(|| id_after(ANCESTOR_PREFIX).map(Self::Ancestor))
+            .or_else(|| id_after(RESTORE_PREFIX).map(Self::Restore));
+        Some(known.unwrap_or_else(|| Self::Other(text.to_owned())))
     }
 
     /// Adds `statements` to this node's handshake.
@@ -55,6 +62,8 @@ impl fmt::Display for Statement {
             Self::Token(token) => write!(f, "{TOKEN_PREFIX}{token}"),
             Self::Snapshot(digest) => write!(f, "{SNAPSHOT_PREFIX}{digest}"),
             Self::Ancestor(id) => write!(f, "{ANCESTOR_PREFIX}{id}"),
+            Self::Restore(id) => write!(f, "{RESTORE_PREFIX}{id}"),
+            Self::Voter(address) => write!(f, "{VOTER_PREFIX}{address}"),
             Self::Other(text) => write!(f, "with {text}"),
         }
     }
@@ -133,7 +142,20 @@ impl Introduction {
         self.statements.contains(&Statement::Ancestor(cluster_id))
     }
 
-    pub(super) fn label(&self) -> NodeLabel {
+    /// The node's cluster, if a restore on this node created it.
+    pub(crate) fn restored_cluster(&self) -> Option<ClusterId> {
+        self.statements.iter().find_map(|statement| match statement {
+            Statement::Restore(cluster_id) => Some(*cluster_id),
+            _ => None,
+        })
+    }
+
+    /// Whether the node waits to form a cluster with others that were restored from the same file.
+    pub(super) fn has_snapshot(&self) -> bool {
+        self.statements.iter().any(|statement| matches!(statement, Statement::Snapshot(_)))
+    }
+
+    pub(crate) fn label(&self) -> NodeLabel {
         NodeLabel { id: self.id, name: self.name.clone() }
     }
 
@@ -159,6 +181,8 @@ mod tests {
             ("with the token \"a b\"", Statement::Token("\"a b\"".into())),
             ("with the snapshot 12 of version 3", Statement::Snapshot("12 of version 3".into())),
             ("with the ancestor 000000000000000000000000000000a7", Statement::Ancestor(ClusterId(0xa7))),
+            ("with the restore 000000000000000000000000000000a8", Statement::Restore(ClusterId(0xa8))),
+            ("with the voter a:1", Statement::Voter("a:1".into())),
             ("with more", Statement::Other("more".into())),
         ] {
             assert_eq!((statement.to_string(), Statement::parse(text)), (text.to_owned(), Some(statement)));

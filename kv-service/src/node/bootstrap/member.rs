@@ -12,14 +12,14 @@ use raft_net::Local;
 use raft_net::connector::Connector;
 use tokio::time::{Instant, timeout};
 
-use super::contacts::{Contacts, Responses};
+use super::contacts::{Contact, Contacts, Responses};
 use super::decision::{Decision, Directory, Facts, decide};
 use super::introduction::{Introduction, Statement};
 use super::reason::Objection;
 use super::rules::Rules;
 use super::survivors::{mark_superseded, outlived_clusters};
 use crate::node::StartError;
-use crate::node::data_dir::DataDirectory;
+use crate::node::data_dir::{DataDirectory, FlagMarker};
 use crate::node::remedies::RemedyTexts;
 
 /// Timeout for [`precheck`]. Giving up is safe, because [`resume`] repeats the checks.
@@ -41,7 +41,7 @@ pub(crate) async fn precheck<F: Fs>(
 }
 
 /// Checks that the node may run with this directory. Returns the clusters that it was recovered from, and also adds them
-/// to `local`.
+/// and any restore to `local`.
 pub(crate) async fn resume<F: Fs>(
     directory: &DataDirectory<F>,
     members: Option<&Configuration>,
@@ -77,6 +77,15 @@ async fn check_with_peers<F: Fs>(
     let mut ancestors = directory.ancestors()?;
     ancestors.retain(|ancestor| *ancestor != cluster_id);
     Statement::add_all(local, ancestors.iter().copied().map(Statement::Ancestor));
+    if directory.has_marker(FlagMarker::RestoreServed)? || directory.has_marker(FlagMarker::RestorePending)? {
+        let voters = members.iter().flat_map(|all| {
+            all.members()
+                .iter()
+                .filter(|member| member.id != local.node_id && all.quorum().contains(member.id))
+        });
+        let voters: Vec<_> = voters.map(|voter| Statement::Voter(voter.peer_address.clone())).collect();
+        Statement::add_all(local, voters.into_iter().chain([Statement::Restore(cluster_id)]));
+    }
     let (introduction, began) = (&Introduction::from_local(local), Instant::now());
     let configured =
         members.iter().flat_map(|all| all.members()).filter(|member| member.id != introduction.id);
@@ -88,15 +97,24 @@ async fn check_with_peers<F: Fs>(
     let mut contacts = Contacts::new(connector, local, addresses);
     let outlived = &outlived_clusters(&directory.side_files());
     let stored = Directory::Member { members, is_superseded: directory.is_superseded(cluster_id)?, outlived };
+    let mut responses = contacts.responses.clone();
     loop {
         match decide(Facts {
             rules,
             local: introduction,
             directory: stored,
-            responses: &contacts.responses,
+            responses: &responses,
             waited: began.elapsed(),
         }) {
-            Decision::Wait(_) => contacts.update().await,
+            Decision::Wait(_) => {
+                contacts.update().await;
+                // A restored node closes its greetings when it begins to serve, so keep its last response meanwhile.
+                let settled =
+                    contacts.responses.contacts.iter().filter(|(_, contact)| **contact != Contact::Dialing);
+                responses
+                    .contacts
+                    .extend(settled.map(|(address, contact)| (address.clone(), contact.clone())));
+            }
             Decision::Refuse(objection) => {
                 if matches!(objection, Objection::Superseded { .. }) {
                     mark_superseded(directory, cluster_id);
@@ -104,7 +122,7 @@ async fn check_with_peers<F: Fs>(
                 return Err(objection.into_error(directory.path(), remedies));
             }
             Decision::Run(_) | Decision::Create(_) | Decision::Join(_) => {
-                return Ok((ancestors, contacts.responses));
+                return Ok((ancestors, responses));
             }
         }
     }

@@ -66,7 +66,9 @@ pub(crate) enum Reason {
         address: String,
         cluster_id: ClusterId,
     },
-    JoinsExisting,
+    JoinsExisting {
+        failure: Option<String>,
+    },
     OtherList {
         peer: NodeLabel,
         address: String,
@@ -87,6 +89,28 @@ pub(crate) enum Reason {
     NotRestored {
         address: String,
     },
+    /// This node is part of a multi-member restore, and the peer has no data.
+    PeerIsEmpty {
+        peer: NodeLabel,
+        address: String,
+    },
+    /// The reverse of `PeerIsEmpty`.
+    PeerIsRestored {
+        peer: NodeLabel,
+        address: String,
+    },
+    /// This node would create a cluster, but its backup target has this backup of an earlier one.
+    EarlierBackup {
+        description: String,
+    },
+    /// This node was restored, and a node that belongs or leads to another cluster is in its way.
+    Rival {
+        peer: NodeLabel,
+        address: String,
+    },
+    RivalRunsEtcd {
+        address: String,
+    },
     SameNode {
         id: NodeId,
         first: String,
@@ -98,6 +122,20 @@ pub(crate) enum Reason {
     AwaitingFounder {
         founder: String,
     },
+}
+
+impl Origin {
+    /// How to correct the member list.
+    fn remedy(self, remedies: &RemedyTexts) -> String {
+        match self {
+            Self::Restore => {
+                "empty the data directories and restore all members again with a corrected --initial-cluster"
+                    .to_owned()
+            }
+            Self::Flags => format!("correct {} on every node", remedies.list_setting),
+            Self::Takeover => ROLL_BACK.to_owned(),
+        }
+    }
 }
 
 impl Reason {
@@ -113,15 +151,14 @@ impl Reason {
     }
 
     pub(super) fn explain(&self, remedies: &RemedyTexts, origin: Origin) -> String {
-        let remedy = match origin {
-            Origin::Restore => {
-                "empty the data directories and restore all members again with a corrected --initial-cluster"
-                    .to_owned()
-            }
-            Origin::Flags => format!("correct {} on every node", remedies.list_setting),
-            Origin::Takeover => ROLL_BACK.to_owned(),
-        };
+        let remedy = origin.remedy(remedies);
         match self {
+            // A directory from `etcdutl snapshot restore` is taken over too.
+            Self::PeerIsEmpty { address, .. } if origin == Origin::Takeover => format!(
+                "the node at {address} has no data, but every listed member needs the same data. After etcdutl snapshot \
+                 restore, stop that node, and restore the same file there too. In a migration, start that node with its \
+                 original etcd data, or {remedy}"
+            ),
             Self::NotRestored { address } | Self::OtherStatements { address, .. }
                 if origin == Origin::Takeover =>
             {
@@ -142,10 +179,11 @@ impl Reason {
             Self::Unreachable { address, error } => {
                 format!("the node listed as {address} does not answer ({error}): start it, or {remedy}")
             }
-            Self::JoinsExisting => format!(
+            Self::JoinsExisting { failure } => format!(
                 "this node {}, but none of the reachable listed nodes belongs to a cluster. This node serves no \
-                 requests until it is added as a new member, or replaces an old one; check that the listed nodes are running",
-                remedies.join_only_reason
+                 requests until it is added as a new member, or replaces an old one; check that the listed nodes are running{}",
+                remedies.join_only_reason,
+                failure.as_ref().map(|failure| format!(" ({failure})")).unwrap_or_default()
             ),
             Self::OtherList { peer, address, found, expected } => format!(
                 "{peer} at {address} has a different {}: {} (this node: {}). The lists must match: {remedy}",
@@ -213,6 +251,30 @@ impl Reason {
                 "the node at {address} belongs to a cluster that does not list this restored node. If this persists, \
                  stop and restore all members, or empty this node's data directory and add it as a new member"
             ),
+            Self::PeerIsEmpty { peer, address } => format!(
+                "{peer} at {address} has an empty data directory, but every listed member needs the same restore: stop \
+                 that node, empty its directory, and restore the same file there"
+            ),
+            Self::PeerIsRestored { peer, address } => format!(
+                "{peer} at {address} starts from existing data, and needs the same data on every listed member: stop this \
+                 node, empty its directory, and restore the same file here, or put back its etcd data after a migration"
+            ),
+            Self::EarlierBackup { description } => format!(
+                "this node has no data, but {description}, so it will not create an empty cluster. If a data volume \
+                 is not mounted, mount it and restart the node. If the data is lost, stop the node, empty its directory, and \
+                 run kvd snapshot restore. To start empty, move that backup out of the target, or choose another \
+                 --backup-to"
+            ),
+            Self::Rival { peer, address } => format!(
+                "this node was restored from a backup, but {peer} at {address} still runs with other data. If that node \
+                 does not exit by itself, stop it, or remove it from {}",
+                remedies.list_setting
+            ),
+            Self::RivalRunsEtcd { address } => format!(
+                "this node was restored from a backup, but the node listed as {address} runs etcd, and the two would serve \
+                 as separate clusters: stop etcd there, or correct {}",
+                remedies.list_setting
+            ),
             _ => {
                 "this node is the only node in its initial member list, and is checking whether an existing \
                  cluster expects a member at this address"
@@ -243,13 +305,38 @@ fn describe_statements(statements: &[Statement]) -> String {
     if texts.is_empty() { "without a token or a snapshot".to_owned() } else { texts.join(" and ") }
 }
 
-/// A member that reports having been recovered as the sole voter of a new cluster.
+/// A node that leads a new cluster from the address of one of this cluster's members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Survivor {
     pub(super) peer: NodeLabel,
     pub(super) address: String,
     pub(super) cluster_id: ClusterId,
-    pub(super) was_voter: bool,
+    pub(super) kind: SurvivorKind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SurvivorKind {
+    /// A voter that was recovered.
+    Voter,
+    /// A learner that was recovered.
+    Learner,
+    /// A node that was restored from a backup, with a voter's name and address.
+    Restore,
+}
+
+impl Survivor {
+    fn describe(&self) -> String {
+        let Self { peer, address, cluster_id, kind } = self;
+        match kind {
+            SurvivorKind::Voter => format!("{peer} at {address} was recovered as cluster {cluster_id}"),
+            SurvivorKind::Learner => {
+                format!("the learner {peer} at {address} was recovered as cluster {cluster_id}")
+            }
+            SurvivorKind::Restore => {
+                format!("{peer} at {address} was restored from a backup as cluster {cluster_id}")
+            }
+        }
+    }
 }
 
 /// Why a node must not run.
@@ -339,32 +426,27 @@ pub(super) fn superseded_message(
     by: Option<&Survivor>,
 ) -> String {
     let recovered = by.map_or_else(
-        || "another member was recovered as a new cluster".to_owned(),
-        |Survivor { peer, address, cluster_id, .. }| {
-            format!("{peer} at {address} was recovered as cluster {cluster_id}")
-        },
+        || "another member was recovered or restored as a new cluster".to_owned(),
+        Survivor::describe,
     );
     format!(
         "this node's cluster was replaced: {recovered}, so cluster {old_cluster} must not serve requests. The data directory was \
          kept, and may hold acknowledged writes that the new cluster lacks. To keep them and continue the old cluster, \
-         stop the recovered node, remove the file {} on each old member, and start those members. To join the new \
+         stop the new cluster and move its data aside, remove the file {} on each old member, and start those members. To join the new \
          cluster instead, keep a copy of the directory, and {}",
         dir.join(superseded_file(old_cluster)).display(),
         remedies.rejoin
     )
 }
 
-/// Builds the operator message for a working cluster whose learner was recovered as a separate cluster.
-pub(super) fn recovered_learner_message(
-    remedies: &RemedyTexts,
-    Survivor { peer, address, cluster_id, .. }: &Survivor,
-) -> String {
+/// Builds the operator message for a working cluster beside which a recovered learner or a restored node serves.
+pub(super) fn second_cluster_message(remedies: &RemedyTexts, survivor: &Survivor) -> String {
     format!(
-        "the learner {peer} at {address} was recovered as cluster {cluster_id}. This node's cluster still has a \
-         quorum, so two clusters are serving clients (split brain). If the recovery was meant to replace this \
-         cluster, the recovered node has the newer writes: stop this cluster's members. If the recovery was a \
-         drill, stop the recovered node, keep a copy of its data directory, and remove the node from this \
+        "{}. This node's cluster still has a quorum, so two clusters are serving clients (split brain). If that node \
+         was meant to replace this cluster, it has the newer writes: stop this cluster's members. If it was a \
+         drill, stop that node, keep a copy of its data directory, and remove the member from this \
          cluster. Then start it with an empty data directory, and {}",
+        survivor.describe(),
         remedies.add_new
     )
 }

@@ -29,6 +29,9 @@ impl Rules {
     pub(crate) const KVD: Self =
         Self { reserved_id: ReservedId::IfOffered, renaming: Renaming::Refused, checks_listed_cluster: true };
 
+    /// With `--machines`, a node is named after its address, which can change.
+    pub(crate) const MACHINES: Self = Self { renaming: Renaming::ToUnusedName, ..Self::KVD };
+
     pub(crate) const ETCD: Self = Self {
         reserved_id: ReservedId::Required,
         renaming: Renaming::ToUnusedName,

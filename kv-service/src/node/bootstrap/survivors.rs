@@ -1,6 +1,6 @@
 //! Guards a running node against split brain after a recovery. The node polls its disconnected peers for a *survivor*,
 //! a member that was recovered as a new cluster. If the survivor was a voter, this node must stop. If it was a learner,
-//! this node stops only if the old cluster has lost its quorum, and otherwise reports the problem.
+//! or a restored node has taken a voter's place, this node stops only if the old cluster has lost its quorum, and otherwise reports the problem.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use super::contacts::GREETING_TIMEOUT;
 use super::decision::survivor;
 use super::introduction::Introduction;
-use super::reason::{Survivor, recovered_learner_message, superseded_message};
+use super::reason::{Survivor, SurvivorKind, second_cluster_message, superseded_message};
 use crate::node::data_dir::{DataDirectory, SideFiles, SmallFile};
 use crate::node::remedies::RemedyTexts;
 
@@ -31,7 +31,7 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a recovered learner is still reported after its last response.
 const REPORT_TIME: Duration = Duration::from_secs(10);
 
-/// The clusters that were recovered from a learner while this cluster kept its quorum.
+/// The clusters that were recovered from a learner, or restored, while this cluster kept its quorum.
 pub(super) fn outlived_clusters(files: &SideFiles) -> Vec<ClusterId> {
     files.load(SmallFile::Outlived).unwrap_or_default()
 }
@@ -118,17 +118,21 @@ impl SurvivorSearch {
             else {
                 continue;
             };
-            let Some(by) = survivor(old_cluster, &members, &address, &peer) else { continue };
-            if by.was_voter {
+            let Some(by) = survivor(old_cluster, &self.local.peer_address, &members, &address, &peer) else {
+                continue;
+            };
+            if by.kind == SurvivorKind::Voter {
                 return Superseded { old_cluster, by };
             }
-            // Enforces invariant `a quorum outlives a learner`.
-            if observation.leader.is_some() && !outlived_clusters.contains(&by.cluster_id) {
+            // Enforces the invariants `a quorum outlives a learner` and `a quorum outlives a restore`. A restored node
+            // that does not serve yet will see the leader, and yield.
+            let serves = peer.cluster_id.is_some();
+            if serves && observation.leader.is_some() && !outlived_clusters.contains(&by.cluster_id) {
                 outlived_clusters.push(by.cluster_id);
                 self.files.update(SmallFile::Outlived, Some(outlived_clusters.clone())).await;
             }
             if outlived_clusters.contains(&by.cluster_id) {
-                self.learner.set_warning(recovered_learner_message(self.remedies, &by));
+                self.learner.set_warning(second_cluster_message(self.remedies, &by));
             } else if leader_seen_at.elapsed() >= QUORUM_TIMEOUT.max(5 * self.election_timeout) {
                 return Superseded { old_cluster, by };
             }

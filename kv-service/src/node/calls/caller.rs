@@ -9,16 +9,17 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use raft_core::types::{ClusterId, NodeId};
 use raft_net::{PeerStream, Peers};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout_at};
 
 use super::wire::{REQUEST_LIMITS, RESPONSE_LIMITS, Transferred, Wire, log_failure};
-use super::{BACKLOG_THRESHOLD_BYTES, CallResponse, GOODBYE, Message, PING, PROGRESS, ResponsePrefix};
+use super::{BACKLOG_THRESHOLD_BYTES, CallResponse, GOODBYE, Message, PING, ResponsePrefix};
 
 /// The interval between liveness checks on a stream.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -32,9 +33,6 @@ const CHECKS_PER_IDLE_PING: u32 = 4;
 /// An idle stream is closed after this many checks.
 const MAX_IDLE_CHECKS: u32 = 1200;
 
-/// Backoff before reconnecting to a peer whose release is too old for RPC.
-const OLD_PEER_BACKOFF: Duration = Duration::from_secs(1);
-
 /// Backoff before reconnecting to a peer that is shutting down. The peer accepts connections until it exits, and a
 /// request in flight when it exits would have an unknown outcome.
 const SHUTDOWN_BACKOFF: Duration = Duration::from_millis(250);
@@ -46,8 +44,6 @@ pub(crate) enum CallError {
     NotSent,
     /// The request may have arrived.
     Lost,
-    /// The request was not sent, because the other node's release is too old for calls.
-    OldPeer,
 }
 
 /// This node's outgoing RPC streams, shared between clones.
@@ -69,7 +65,7 @@ enum Lane {
 struct Stream {
     /// The queue needs no limit, because the callers hold the memory of their requests.
     queue: mpsc::UnboundedSender<Request>,
-    /// Whether more than [`BACKLOG_THRESHOLD_BYTES`] are unanswered, and the peer accepts a bypass stream.
+    /// Whether more than [`BACKLOG_THRESHOLD_BYTES`] are unanswered.
     needs_bypass: Arc<AtomicBool>,
 }
 
@@ -82,7 +78,7 @@ struct Unclaimed<F: ?Sized = dyn Fn() -> bool + Send + Sync> {
 
 impl Unclaimed {
     fn claim(&self) -> Option<Message> {
-        self.message.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.message.lock().take()
     }
 }
 
@@ -144,8 +140,7 @@ impl Calls {
     /// Other requests, such as lease renewals, use a second stream (the *bypass* stream) while the main one is
     /// backlogged.
     fn enqueue(&self, to: NodeId, mut request: Request, has_payload: bool) {
-        // A panic never leaves the map invalid, so a poisoned lock is safe to use.
-        let mut streams = self.0.streams.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut streams = self.0.streams.lock();
         let needs_bypass =
             streams.get(&(to, Lane::Main)).is_some_and(|main| main.needs_bypass.load(Ordering::Relaxed));
         let lane = if needs_bypass && !has_payload { Lane::Bypass } else { Lane::Main };
@@ -190,43 +185,32 @@ async fn run(
     needs_bypass: Arc<AtomicBool>,
 ) {
     match peers.open_stream(to).await {
-        Ok(Some(stream)) => {
+        Ok(stream) => {
             let wire = Wire::new(stream, RESPONSE_LIMITS, REQUEST_LIMITS);
-            let mut link = Link {
-                wire,
-                in_flight: BTreeMap::new(),
-                last_id: PING,
-                unanswered_bytes: 0,
-                accepts_bypass: false,
-                needs_bypass,
-            };
+            let mut link =
+                Link { wire, in_flight: BTreeMap::new(), last_id: PING, unanswered_bytes: 0, needs_bypass };
             let result = link.run(&mut requests).await;
-            // Stop using the bypass stream: the peer may be restarting into an older release that does not support it.
             link.needs_bypass.store(false, Ordering::Relaxed);
             match result {
                 Ok(End::Idle) => {}
                 Ok(End::Goodbye) => {
                     drop(link);
-                    fail_requests_for(&mut requests, CallError::NotSent, SHUTDOWN_BACKOFF).await;
+                    back_off(&mut requests).await;
                 }
                 Err(error) => log_failure(to, &error),
             }
         }
-        Ok(None) => fail_requests_for(&mut requests, CallError::OldPeer, OLD_PEER_BACKOFF).await,
         Err(error) => tracing::debug!(%to, %error, "cannot open a peer request stream"),
     }
 }
 
-async fn fail_requests_for(
-    requests: &mut mpsc::UnboundedReceiver<Request>,
-    error: CallError,
-    duration: Duration,
-) {
-    let until = Instant::now() + duration;
+/// Fails all requests for [`SHUTDOWN_BACKOFF`].
+async fn back_off(requests: &mut mpsc::UnboundedReceiver<Request>) {
+    let until = Instant::now() + SHUTDOWN_BACKOFF;
     while Instant::now() < until
         && let Ok(Some(request)) = timeout_at(until, requests.recv()).await
     {
-        drop(request.done.send(Err(error)));
+        drop(request.done.send(Err(CallError::NotSent)));
     }
 }
 
@@ -242,8 +226,6 @@ struct Link {
     /// The caller and the payload size of each unanswered request.
     in_flight: BTreeMap<u64, (ResponseSender, usize)>,
     unanswered_bytes: usize,
-    /// Whether the peer supports a bypass stream, which it signals by sending `PROGRESS`.
-    accepts_bypass: bool,
     last_id: u64,
     needs_bypass: Arc<AtomicBool>,
 }
@@ -258,7 +240,7 @@ impl Link {
         let mut silent = 0;
         while idle < MAX_IDLE_CHECKS {
             let has_backlog = self.unanswered_bytes > BACKLOG_THRESHOLD_BYTES || self.wire.is_full();
-            self.needs_bypass.store(has_backlog && self.accepts_bypass, Ordering::Relaxed);
+            self.needs_bypass.store(has_backlog, Ordering::Relaxed);
             // Hold new requests while a ping is overdue. If the stream turns out to be dead, they are unsent and safe to
             // retry.
             let is_ping_overdue = self.in_flight.is_empty() && silent > 1;
@@ -310,9 +292,6 @@ impl Link {
 
     fn deliver_responses(&mut self) -> io::Result<Option<End>> {
         while let Some(((id, verdict), message)) = self.wire.pop::<ResponsePrefix>()? {
-            if (id, verdict) == PROGRESS {
-                self.accepts_bypass = true;
-            }
             if (id, verdict) == GOODBYE
                 && let Some(last_started) = message.head.first_chunk().copied().map(u64::from_le_bytes)
             {

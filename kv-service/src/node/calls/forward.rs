@@ -48,8 +48,6 @@ pub(crate) enum Forwarded {
     Done(Message, Option<EntryId>),
     /// This node has become the leader, so the caller must execute the request itself.
     BecameLeader,
-    /// The leader's release is too old for forwarding. The request was not sent.
-    LeaderTooOld,
     /// The request had no effect, and the deadline passed, the node stopped or the caller withdrew it.
     NotApplied,
     /// The request may or may not have taken effect.
@@ -128,7 +126,6 @@ impl Forwarder {
                     }
                     return Forwarded::Done(message, committed);
                 }
-                Err(CallError::OldPeer) => return Forwarded::LeaderTooOld,
                 Ok(CallResponse { verdict: Verdict::Unknown, .. }) | Err(CallError::Lost)
                     if repeat == Repeat::Never =>
                 {

@@ -1,7 +1,6 @@
 //! The server side of peer RPC: reads requests from other nodes, passes them to a [`Handler`], and sends the responses.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
@@ -154,7 +153,8 @@ async fn serve_stream(
     // response.
     let reports_progress = stream.peer.body.receiver.is_some();
     let mut wire = Wire::new(stream, REQUEST_LIMITS, RESPONSE_LIMITS);
-    // Send the first progress frame as soon as data arrives, but no earlier, or the caller's handshake would fail.
+    // Release 0.1.9 opens its bypass stream only after a progress frame. Send the first one as soon as data arrives,
+    // but no earlier, or the caller's handshake would fail.
     let mut report_at = Some(Instant::now());
     let (sender, mut responses) = mpsc::unbounded_channel();
     // `sender` is dropped on shutdown, so that the channel closes once the running requests finish.
@@ -200,7 +200,7 @@ async fn serve_stream(
 }
 
 /// Sends periodic [`PROGRESS`] frames, so that the caller does not mistake backpressure for a dead connection.
-async fn report_busy(wire: &mut Wire) -> io::Result<Infallible> {
+async fn report_busy(wire: &mut Wire) -> io::Result<!> {
     loop {
         sleep(PROGRESS_INTERVAL).await;
         wire.push(&PROGRESS, &Message::default())?;

@@ -2,15 +2,15 @@ mod checksums;
 mod slow_links;
 
 use std::future::pending;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use raft_core::configuration::{Configuration, Member, MemberRole};
 use raft_core::node::Submitted;
 use raft_core::transport::Transport;
 use raft_core::types::NodeId;
-use raft_net::connector::{Listener, MemoryNetwork};
-use raft_net::handshake::{self, AnswerBody, Lane, ProtocolRange};
+use raft_net::connector::MemoryNetwork;
 use raft_net::{ExtraOptions, Local, NetTransport, Options};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
@@ -41,7 +41,7 @@ struct Echo(Mutex<Vec<Responder>>);
 impl Handler for Echo {
     fn call(self: &Arc<Self>, _: Origin, request: Message, responder: Responder) -> Submitted {
         match &request.head[..] {
-            b"hold" => self.0.lock().unwrap().push(responder),
+            b"hold" => self.0.lock().push(responder),
             _ => responder.send(Verdict::Done { committed: None }, request),
         }
         Submitted::done()
@@ -99,7 +99,7 @@ async fn a_slow_call_delays_no_other_call_and_does_not_end_the_stream() {
     let others = async {
         assert_eq!(calls.call(N2, None, message("a"), pending()).await.unwrap().message, message("a"));
         sleep(Duration::from_secs(60)).await;
-        echo.0.lock().unwrap()[0].send(Verdict::Unknown, Message::default());
+        echo.0.lock()[0].send(Verdict::Unknown, Message::default());
     };
     let (held, ()) = tokio::join!(calls.call(N2, None, message("hold"), pending()), others);
     assert_eq!(held.unwrap().verdict, Verdict::Unknown);
@@ -114,8 +114,8 @@ async fn a_server_that_closes_answers_the_running_calls_and_starts_no_others() {
         let during = async {
             let refused = calls.call(N2, None, message("a"), pending()).await;
             assert_eq!(refused.unwrap().verdict, Verdict::Retry);
-            echo.0.lock().unwrap().remove(0).send(Verdict::Done { committed: None }, Message::default());
-            echo.0.lock().unwrap().clear();
+            echo.0.lock().remove(0).send(Verdict::Done { committed: None }, Message::default());
+            echo.0.lock().clear();
         };
         tokio::join!(biased; server.close(), during);
     };
@@ -149,26 +149,4 @@ async fn a_caller_learns_whether_its_request_was_sent() {
     );
     assert_eq!(calls.call(N2, None, message("a"), async {}).await.unwrap_err(), CallError::NotSent);
     assert_eq!(calls.call(N2, None, message("a"), pending()).await.unwrap_err(), CallError::Lost);
-}
-
-#[tokio::test(start_paused = true)]
-async fn no_request_is_sent_to_a_peer_on_protocol_version_1() {
-    let network = MemoryNetwork::new();
-    let mut listener = network.listen("n2");
-    tokio::spawn(async move {
-        let mut open = Vec::new();
-        loop {
-            let mut stream = listener.accept().await.unwrap().stream;
-            let mut hello = local(2).hello(Lane::Greeting, None);
-            hello.opening.protocol = ProtocolRange { oldest: 1, newest: 1 };
-            let body = AnswerBody::Welcome { hello: hello.body, objection: None };
-            let mut out = raft_net::frame::WriteBuffer::new(handshake::HELLO_LIMITS);
-            out.push_raw(b"RFT\x01");
-            handshake::Answer { opening: hello.opening, body }.encode(&mut out).unwrap();
-            stream.write_all_buf(&mut out).await.unwrap();
-            open.push(stream);
-        }
-    });
-    let (_transport, calls) = caller(&network);
-    assert_eq!(calls.call(N2, None, message("a"), pending()).await.unwrap_err(), CallError::OldPeer);
 }

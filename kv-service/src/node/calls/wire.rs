@@ -18,9 +18,6 @@ use super::Message;
 pub(super) const REQUEST_LIMITS: FrameLimits = FrameLimits { head_bytes: 1 << 20, tail_bytes: 64 << 20 };
 pub(super) const RESPONSE_LIMITS: FrameLimits = FrameLimits { head_bytes: 1 << 20, tail_bytes: 512 << 20 };
 
-/// The first minor version of the peer protocol that checksums payloads.
-const CHECKSUMS_MIN_VERSION: u8 = 1;
-
 /// The minimum free space in the read buffer before each read.
 const READ_BYTES: usize = 16 << 10;
 
@@ -42,24 +39,20 @@ pub(super) struct Wire {
     inbox: BytesMut,
     outbox: WriteBuffer,
     is_writing: bool,
-    has_checksums: bool,
 }
 
 impl Wire {
     pub(super) fn new(stream: PeerStream, incoming: FrameLimits, outgoing: FrameLimits) -> Self {
-        let has_checksums = stream.minor_version >= CHECKSUMS_MIN_VERSION;
         let (reader, writer) = tokio::io::split(stream.stream);
         let (decoder, outbox) = (FrameDecoder::new(incoming), WriteBuffer::new(outgoing));
-        Self { reader, writer, decoder, inbox: BytesMut::new(), outbox, is_writing: false, has_checksums }
+        Self { reader, writer, decoder, inbox: BytesMut::new(), outbox, is_writing: false }
     }
 
     /// Queues a frame, which [`transfer`](Self::transfer) sends.
     pub(super) fn push(&mut self, prefix: &impl Serialize, message: &Message) -> io::Result<()> {
         let mut head = postcard::to_stdvec(prefix).map_err(io::Error::other)?;
         head.extend_from_slice(&message.head);
-        if self.has_checksums {
-            head.extend_from_slice(&crc32fast::hash(&message.tail).to_le_bytes());
-        }
+        head.extend_from_slice(&crc32fast::hash(&message.tail).to_le_bytes());
         self.is_writing = true;
         self.outbox.push(&head, [&message.tail]).map_err(io::Error::other)
     }
@@ -116,7 +109,7 @@ impl Wire {
             // Replace the buffer so that it does not keep the large frame's allocation alive.
             self.inbox = BytesMut::new();
         }
-        let head = if self.has_checksums { strip_checksum(&frame.head, &frame.tail)? } else { &frame.head };
+        let head = strip_checksum(&frame.head, &frame.tail)?;
         let (prefix, head) = postcard::take_from_bytes(head).map_err(io::Error::other)?;
         Ok(Some((prefix, Message { head: frame.head.slice_ref(head), tail: frame.tail })))
     }

@@ -14,7 +14,7 @@ use crate::node::remedies::RemedyTexts;
 /// else was changed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum FolderError {
+pub enum DataDirError {
     /// A file system operation failed.
     #[error("data directory: cannot {doing} {}: {source}; {advice}", path.display())]
     Io {
@@ -87,7 +87,7 @@ pub enum FolderError {
     Randomness(#[from] rand::rngs::SysError),
 }
 
-impl FolderError {
+impl DataDirError {
     /// Whether files are corrupt or missing, or the disk cannot read them.
     #[cfg(feature = "server")]
     pub(crate) fn is_corruption(&self) -> bool {
@@ -128,7 +128,10 @@ fn unusable_log(source: &raft_log::OpenError, damaged: &[FileError]) -> String {
     if !is_data_loss(source) {
         return format!("log: {source}{snapshots}");
     }
-    format!("log: {}{snapshots}. Nothing was changed; {RECOVERY_ADVICE}", FolderError::without_advice(source))
+    format!(
+        "log: {}{snapshots}. Nothing was changed; {RECOVERY_ADVICE}",
+        DataDirError::without_advice(source)
+    )
 }
 
 fn lost_snapshot(
@@ -159,7 +162,7 @@ fn missing_log(path: &Path, whole: Option<&EntryId>, damaged: &[FileError]) -> S
     )
 }
 
-impl From<raft_log::OpenError> for FolderError {
+impl From<raft_log::OpenError> for DataDirError {
     fn from(source: raft_log::OpenError) -> Self {
         Self::Log { source: Box::new(source), damaged: Vec::new() }
     }

@@ -11,7 +11,7 @@ use raft_core::fs::Fs;
 use raft_core::node::Observation;
 use tokio::sync::watch::Receiver;
 
-use super::{DataDirectory, FolderError, SmallFile, io_error};
+use super::{DataDirError, DataDirectory, SmallFile, io_error};
 
 /// The format that this release writes. It reads all formats up to this one.
 pub(crate) const FORMAT: u32 = 3;
@@ -25,8 +25,8 @@ const PREFIX: &str = SmallFile::Format.name();
 /// Returns the formats recorded in the directory at `path`. Requires no lock and changes nothing.
 ///
 /// # Errors
-/// [`FolderError::Newer`] if this release cannot read one of the formats.
-pub(crate) fn recorded_formats(fs: &impl Fs, path: &Path) -> Result<Vec<u32>, FolderError> {
+/// [`DataDirError::Newer`] if this release cannot read one of the formats.
+pub(crate) fn recorded_formats(fs: &impl Fs, path: &Path) -> Result<Vec<u32>, DataDirError> {
     let names = match fs.read_dir(path) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Vec::new(),
         names => {
@@ -36,7 +36,7 @@ pub(crate) fn recorded_formats(fs: &impl Fs, path: &Path) -> Result<Vec<u32>, Fo
     let formats: Vec<u32> = names.iter().filter_map(|name| name.strip_prefix(PREFIX)?.parse().ok()).collect();
     match formats.iter().max() {
         Some(&found) if found > FORMAT => {
-            Err(FolderError::Newer { path: path.to_owned(), found, newest: FORMAT })
+            Err(DataDirError::Newer { path: path.to_owned(), found, newest: FORMAT })
         }
         _ => Ok(formats),
     }
@@ -64,12 +64,12 @@ pub(crate) async fn follow_cluster_version(fs: impl Fs, dir: PathBuf, mut observ
 }
 
 impl<F: Fs> DataDirectory<F> {
-    pub(crate) fn formats(&self) -> Result<Vec<u32>, FolderError> {
+    pub(crate) fn formats(&self) -> Result<Vec<u32>, DataDirError> {
         recorded_formats(&self.fs, &self.path)
     }
 
     /// Durably records that the directory contains data of this format.
-    pub(crate) fn add_format(&self, format: u32) -> Result<(), FolderError> {
+    pub(crate) fn add_format(&self, format: u32) -> Result<(), DataDirError> {
         self.add_empty_file(&format!("{PREFIX}{format}"))
     }
 }

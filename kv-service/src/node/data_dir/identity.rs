@@ -13,7 +13,7 @@ use raft_core::types::NodeId;
 use raft_log::LogOptions;
 
 use super::side_files::DynFs;
-use super::{ACCESS_ADVICE, DataDirectory, FolderError, LOG, SmallFile, io_error};
+use super::{ACCESS_ADVICE, DataDirError, DataDirectory, LOG, SmallFile, io_error};
 
 const ADOPTED: &str = SmallFile::Adopted.name();
 const SEED: &str = SmallFile::Restored.name();
@@ -21,13 +21,13 @@ const SEED: &str = SmallFile::Restored.name();
 impl<F: Fs> DataDirectory<F> {
     /// Takes on the reserved `id` by recreating the empty log. A marker file lets startup finish the change after a
     /// crash.
-    pub(crate) fn adopt(&self, id: NodeId, options: &LogOptions) -> Result<(), FolderError> {
+    pub(crate) fn adopt(&self, id: NodeId, options: &LogOptions) -> Result<(), DataDirError> {
         self.add_empty_file(&format!("{ADOPTED}{id}"))?;
         self.complete_adoption(options)
     }
 
     /// Completes a pending [`adopt`](Self::adopt), if any, including one interrupted by a crash.
-    pub(crate) fn complete_adoption(&self, options: &LogOptions) -> Result<(), FolderError> {
+    pub(crate) fn complete_adoption(&self, options: &LogOptions) -> Result<(), DataDirError> {
         // Sync first, because a killed process may have created or removed the marker without an fsync.
         self.sync(&self.path)?;
         let parse_id =
@@ -43,7 +43,7 @@ impl<F: Fs> DataDirectory<F> {
     }
 
     /// Durably stores what a restored node needs to find the other restored nodes.
-    pub(crate) fn write_seed(&self, bytes: &[u8]) -> Result<(), FolderError> {
+    pub(crate) fn write_seed(&self, bytes: &[u8]) -> Result<(), DataDirError> {
         self.remove_seed()?;
         let path = self.path.join(SEED);
         let written = self
@@ -57,7 +57,7 @@ impl<F: Fs> DataDirectory<F> {
     pub(crate) fn read_seed<T>(
         &self,
         decode: impl FnOnce(&[u8]) -> Option<T>,
-    ) -> Result<Option<T>, FolderError> {
+    ) -> Result<Option<T>, DataDirError> {
         let path = self.path.join(SEED);
         let read =
             self.fs.read(&path).and_then(|bytes| decode(&bytes).ok_or_else(|| ErrorKind::InvalidData.into()));
@@ -68,15 +68,15 @@ impl<F: Fs> DataDirectory<F> {
         ))
     }
 
-    pub(crate) fn remove_seed(&self) -> Result<(), FolderError> {
+    pub(crate) fn remove_seed(&self) -> Result<(), DataDirError> {
         self.remove(&self.path, SEED)
     }
 
-    pub(super) fn list(&self, dir: &Path) -> Result<Vec<String>, FolderError> {
+    pub(super) fn list(&self, dir: &Path) -> Result<Vec<String>, DataDirError> {
         ignore_not_found(self.fs.read_dir(dir)).map_err(io_error("list the directory", dir, ACCESS_ADVICE))
     }
 
-    pub(super) fn remove(&self, dir: &Path, name: &str) -> Result<(), FolderError> {
+    pub(super) fn remove(&self, dir: &Path, name: &str) -> Result<(), DataDirError> {
         let path = dir.join(name);
         ignore_not_found(self.fs.remove_file(&path)).map_err(io_error(
             "remove the file",
@@ -86,7 +86,7 @@ impl<F: Fs> DataDirectory<F> {
         self.sync(dir)
     }
 
-    fn sync(&self, dir: &Path) -> Result<(), FolderError> {
+    fn sync(&self, dir: &Path) -> Result<(), DataDirError> {
         self.fs.sync_dir(dir).map_err(io_error("sync the directory", dir, ACCESS_ADVICE))
     }
 }

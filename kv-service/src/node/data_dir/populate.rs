@@ -15,7 +15,7 @@ use raft_core::types::{ClusterId, EntryId, HardState, NodeId, Term, WriteId};
 use raft_log::LogOptions;
 
 use super::{
-    DataDirectory, FORMAT, FolderError, LOG, Peers, SNAPSHOTS, Transition, error_sinks, generate_cluster_id,
+    DataDirError, DataDirectory, FORMAT, LOG, Peers, SNAPSHOTS, Transition, error_sinks, generate_cluster_id,
 };
 
 const STAGING_DIR: &str = "restore.part";
@@ -23,7 +23,7 @@ const STAGING_DIR: &str = "restore.part";
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PopulateError {
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    DataDir(#[from] DataDirError),
     #[error("data directory {}: already contains data; nothing was changed: move the data aside, or choose another directory", path.display())]
     NotEmpty { path: PathBuf },
     #[error("data directory {}: cannot {doing}: {source}; check the disk, and empty the directory", path.display())]
@@ -128,6 +128,6 @@ pub(crate) fn write_first_snapshot<F: Fs>(
         last,
         sinks.log.clone(),
     )
-    .map_err(|source| FolderError::Log { source: Box::new(source), damaged: Vec::new() })?;
+    .map_err(|source| DataDirError::Log { source: Box::new(source), damaged: Vec::new() })?;
     check()
 }

@@ -1,15 +1,16 @@
-//! Marker files that record quorum-loss recoveries. Each marker is an empty file whose name holds its data, such as a
+//! Marker files that record recoveries and restores. Each marker is an empty file whose name holds its data, such as a
 //! cluster id. Creating one is atomic, and older releases ignore it.
 
 use raft_core::fs::Fs;
 use raft_core::types::ClusterId;
 
-use super::{DataDirectory, FolderError, SmallFile};
+use super::{DataDirError, DataDirectory, SmallFile};
 
 const ANCESTOR: &str = SmallFile::Ancestor.name();
 const RECOVERED: &str = SmallFile::Recovered.name();
 
-/// Records that a recovery flag was used. A startup without the flag removes its markers.
+/// Records that a recovery flag was used, in which case a startup without the flag removes the marker, or how far a restore
+/// has come.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum FlagMarker {
     /// `--force-new-cluster` was applied, or there was nothing to recover.
@@ -18,14 +19,20 @@ pub(crate) enum FlagMarker {
     Refused,
     /// The node was started with `--others-are-lost`.
     Overridden,
+    RestorePending,
+    RestoreRefused,
+    RestoreServed,
 }
 
 impl FlagMarker {
-    const fn file(self) -> &'static str {
+    pub(crate) const fn file(self) -> &'static str {
         match self {
             Self::Forced => SmallFile::Forced.name(),
             Self::Refused => SmallFile::ForceRefused.name(),
             Self::Overridden => SmallFile::Overridden.name(),
+            Self::RestorePending => SmallFile::RestorePending.name(),
+            Self::RestoreRefused => SmallFile::RestoreRefused.name(),
+            Self::RestoreServed => SmallFile::RestoreServed.name(),
         }
     }
 }
@@ -42,44 +49,44 @@ fn bump_prefix(cluster_id: ClusterId) -> String {
 
 impl<F: Fs> DataDirectory<F> {
     /// The clusters that this node belonged to before its recoveries.
-    pub(crate) fn ancestors(&self) -> Result<Vec<ClusterId>, FolderError> {
+    pub(crate) fn ancestors(&self) -> Result<Vec<ClusterId>, DataDirError> {
         self.cluster_ids_with_prefix(ANCESTOR)
     }
 
     /// Durably records that this node belonged to an earlier cluster.
-    pub(crate) fn add_ancestor(&self, cluster_id: ClusterId) -> Result<(), FolderError> {
+    pub(crate) fn add_ancestor(&self, cluster_id: ClusterId) -> Result<(), DataDirError> {
         self.add_empty_file(&format!("{ANCESTOR}{cluster_id}"))
     }
 
     /// The new cluster ids of recoveries that startup has yet to complete.
-    pub(crate) fn pending_recoveries(&self) -> Result<Vec<ClusterId>, FolderError> {
+    pub(crate) fn pending_recoveries(&self) -> Result<Vec<ClusterId>, DataDirError> {
         self.cluster_ids_with_prefix(RECOVERED)
     }
 
     /// Records a pending recovery. `bump` is how far to advance the revision, if the operator specified that.
-    pub(crate) fn add_recovery(&self, cluster_id: ClusterId, bump: Option<u64>) -> Result<(), FolderError> {
+    pub(crate) fn add_recovery(&self, cluster_id: ClusterId, bump: Option<u64>) -> Result<(), DataDirError> {
         if let Some(bump) = bump {
             self.add_empty_file(&format!("{}{bump}", bump_prefix(cluster_id)))?;
         }
         self.add_empty_file(&format!("{RECOVERED}{cluster_id}"))
     }
 
-    pub(crate) fn revision_bump(&self, cluster_id: ClusterId) -> Result<Option<u64>, FolderError> {
+    pub(crate) fn revision_bump(&self, cluster_id: ClusterId) -> Result<Option<u64>, DataDirError> {
         let prefix = bump_prefix(cluster_id);
         Ok(self.list(&self.path)?.iter().find_map(|name| name.strip_prefix(&prefix)?.parse().ok()))
     }
 
-    pub(crate) fn remove_recovery(&self, cluster_id: ClusterId) -> Result<(), FolderError> {
+    pub(crate) fn remove_recovery(&self, cluster_id: ClusterId) -> Result<(), DataDirError> {
         self.remove(&self.path, &format!("{RECOVERED}{cluster_id}"))?;
         let bump = self.revision_bump(cluster_id)?;
         bump.map_or(Ok(()), |bump| self.remove(&self.path, &format!("{}{bump}", bump_prefix(cluster_id))))
     }
 
-    pub(crate) fn has_marker(&self, marker: FlagMarker) -> Result<bool, FolderError> {
+    pub(crate) fn has_marker(&self, marker: FlagMarker) -> Result<bool, DataDirError> {
         self.has_file(marker.file())
     }
 
-    pub(crate) fn set_marker(&self, marker: FlagMarker, is_set: bool) -> Result<(), FolderError> {
+    pub(crate) fn set_marker(&self, marker: FlagMarker, is_set: bool) -> Result<(), DataDirError> {
         if self.has_marker(marker)? == is_set {
             return Ok(());
         }
@@ -87,19 +94,19 @@ impl<F: Fs> DataDirectory<F> {
     }
 
     /// Whether this node has learned that its cluster was recovered without it.
-    pub(crate) fn is_superseded(&self, cluster_id: ClusterId) -> Result<bool, FolderError> {
+    pub(crate) fn is_superseded(&self, cluster_id: ClusterId) -> Result<bool, DataDirError> {
         self.has_file(&superseded_file(cluster_id))
     }
 
-    pub(crate) fn add_superseded(&self, cluster_id: ClusterId) -> Result<(), FolderError> {
+    pub(crate) fn add_superseded(&self, cluster_id: ClusterId) -> Result<(), DataDirError> {
         self.add_empty_file(&superseded_file(cluster_id))
     }
 
-    fn has_file(&self, name: &str) -> Result<bool, FolderError> {
+    fn has_file(&self, name: &str) -> Result<bool, DataDirError> {
         Ok(self.list(&self.path)?.iter().any(|entry| entry == name))
     }
 
-    fn cluster_ids_with_prefix(&self, prefix: &str) -> Result<Vec<ClusterId>, FolderError> {
+    fn cluster_ids_with_prefix(&self, prefix: &str) -> Result<Vec<ClusterId>, DataDirError> {
         let parse_id =
             |name: &String| u128::from_str_radix(name.strip_prefix(prefix)?, 16).ok().map(ClusterId);
         Ok(self.list(&self.path)?.iter().filter_map(parse_id).collect())

@@ -6,7 +6,7 @@
 
 use raft_core::fs::Fs;
 
-use super::{DataDirectory, FolderError};
+use super::{DataDirError, DataDirectory};
 
 /// An event that replaces a data directory's log or cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,6 +61,12 @@ small_files! {
     Adopted = "adopted-",
     /// How to find the other restored nodes, kept until their cluster has formed.
     Restored = "restored",
+    /// The node was restored from a backup, and has never served.
+    RestorePending = "restore-pending",
+    /// The restored node has met a working cluster that expects another node in its place.
+    RestoreRefused = "restore-refused",
+    /// The node's cluster began with a restore on this node.
+    RestoreServed = "restore-served",
     /// The newest users and roles.
     Access = "access",
     /// The new addresses of members that moved, and the addresses of *clones* (processes that run from a copy of a
@@ -72,8 +78,10 @@ small_files! {
     Digest = "digest",
     /// The entry after which the node's data differs from that of the majority.
     Diverged = "diverged",
-    /// The clusters that were recovered from a learner while this cluster kept its quorum.
+    /// The clusters that were recovered from a learner, or restored, while this cluster kept its quorum.
     Outlived = "outlived",
+    /// A majority of an application's replicas has outvoted this one.
+    Outvoted = "outvoted",
     /// The startup history of this directory, and of members whose clones the node has detected.
     Lineage = "lineage",
     /// The election timeout, if the node grants read leases.
@@ -96,8 +104,15 @@ impl SmallFile {
             // These track a new node's identity setup, which startup either completes or discards.
             Self::Adopted | Self::Restored => transition == Transition::NewNode,
             // These are specific to one cluster, and both a restore and a recovery create a new one.
-            Self::Addresses | Self::Lineage | Self::Diverged | Self::Outlived | Self::Takeovers => {
-                transition == Transition::NewNode
+            Self::Addresses
+            | Self::Lineage
+            | Self::Diverged
+            | Self::Outlived
+            | Self::Outvoted
+            | Self::Takeovers => transition == Transition::NewNode,
+            // A recovery continues the restored data.
+            Self::RestorePending | Self::RestoreRefused | Self::RestoreServed => {
+                transition == Transition::Recovery
             }
             // These refer to a position in the old log.
             Self::Access | Self::BackupBehindSince => false,
@@ -124,7 +139,7 @@ impl SmallFile {
 
 impl<F: Fs> DataDirectory<F> {
     /// Durably removes the files that do not survive the transition.
-    pub(crate) fn clear_for(&self, transition: Transition) -> Result<(), FolderError> {
+    pub(crate) fn clear_for(&self, transition: Transition) -> Result<(), DataDirError> {
         for name in self.list(&self.path)? {
             let is_stale =
                 SmallFile::ALL.iter().any(|file| file.matches(&name) && !file.survives(transition));
@@ -170,12 +185,14 @@ mod tests {
             surviving_files(Transition::NewNode),
             format!(
                 "format- ancestor- recovered- bump- {markers} adopted- restored addresses digest diverged outlived \
-                 lineage promise takeovers types {foreign}"
+                 outvoted lineage promise takeovers types {foreign}"
             )
         );
         assert_eq!(
             surviving_files(Transition::Recovery),
-            format!("format- ancestor- recovered- bump- {markers} digest promise types {foreign}")
+            format!(
+                "format- ancestor- recovered- bump- {markers} restore-pending restore-refused restore-served digest promise types {foreign}"
+            )
         );
     }
 }

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::iter::once_with;
 
 use raft_core::testing::SimFs;
@@ -27,7 +28,7 @@ fn only_one_process_can_lock_a_directory() {
     let path = parent.path().join("n1");
     let _held = DataDirectory::lock(&path).unwrap();
     let error = DataDirectory::lock(&path).unwrap_err();
-    assert!(matches!(error, FolderError::InUse { .. }), "{error}");
+    assert_matches!(error, DataDirError::InUse { .. });
 }
 
 #[test]

@@ -1,8 +1,9 @@
 //! Deduplicates forwarded commands on the leader. Enforces invariant `once in a term`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use raft_core::driver::Applied;
 use raft_core::error::ProposeError;
 use raft_core::node::{Command, NodeHandle, Submitted};
@@ -46,7 +47,7 @@ impl Admissions {
 
     /// Records an attempt. Returns `false` if it may be a duplicate, which must not be appended.
     pub(super) fn admit(&self, attempt: Attempt) -> bool {
-        let (term, windows) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (term, windows) = &mut *self.0.lock();
         if attempt.term > *term {
             *term = attempt.term;
             windows.clear();
@@ -64,7 +65,7 @@ impl Admissions {
 
     /// Forgets an attempt that the Raft node rejected, so that it can be retried.
     pub(super) fn withdraw(&self, attempt: Attempt) {
-        let (term, windows) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (term, windows) = &mut *self.0.lock();
         if let Some(window) = windows.get_mut(&attempt.process).filter(|_| *term == attempt.term) {
             window.admitted.remove(&attempt.sequence);
         }

@@ -5,9 +5,10 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use parking_lot::{Mutex, MutexGuard};
 use raft_core::block::{Block, EntryKind};
 use raft_core::driver::Applied;
 use raft_core::types::{EntryId, LogIndex, Term};
@@ -80,8 +81,7 @@ impl<R> Tags<R> {
     }
 
     fn state(&self) -> MutexGuard<'_, State<R>> {
-        // A panic never leaves the state invalid, so a poisoned lock is safe to use.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(crate) fn next(self: &Arc<Self>) -> Tag<R> {

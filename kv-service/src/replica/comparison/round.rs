@@ -18,7 +18,7 @@ pub(in crate::replica) struct DigestResponse {
     pub(super) fingerprint: Option<Fingerprint>,
     pub(super) took: Duration,
     /// Whether the member has passed its replay check, which verifies at startup that replaying the log reproduces the
-    /// last agreed digest. Releases before 0.1.5 omit this field.
+    /// last agreed digest, and is not outvoted. Releases before 0.1.5 omit this field.
     pub(super) is_trusted: bool,
 }
 
@@ -113,6 +113,23 @@ impl Round {
     /// Whether a majority of members returned a digest and passed their replay check.
     pub(super) fn is_trusted(&self) -> bool {
         self.members.quorum().agrees(|id| self.has_digest_of(id) && self.responses[&id].is_trusted)
+    }
+
+    /// Whether a trusted majority has another state than this member. Returns `None` if the round proves neither that, nor
+    /// the opposite.
+    pub(super) fn outvotes(&self, member: NodeId) -> Option<bool> {
+        let own = self.fingerprint(member)?;
+        let has_state = |id, state| self.fingerprint(id).is_some_and(|found| !found.differs_from(state));
+        let vouches = |id, state| has_state(id, state) && self.responses[&id].is_trusted;
+        let quorum = self.members.quorum();
+        let states = || self.responses.values().filter_map(|response| response.fingerprint);
+        if let Some(state) = states().find(|state| quorum.agrees(|id| vouches(id, *state))) {
+            return Some(own.differs_from(state));
+        }
+        // An outvoted member's own vote does not count against a trusted voter, or a faulty binary would win by spreading.
+        let is_disputed = states()
+            .any(|state| state.differs_from(own) && quorum.voters().into_iter().any(|id| vouches(id, state)));
+        (!is_disputed && quorum.agrees(|id| has_state(id, own))).then_some(false)
     }
 
     /// The agreed fingerprint, if a majority returned a digest and all digests match.

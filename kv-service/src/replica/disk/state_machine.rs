@@ -6,7 +6,7 @@ use std::io::{self, Read, Write};
 
 use raft_core::block::{Block, EntryKind};
 use raft_core::configuration::Configuration;
-use raft_core::node::ExtraParts;
+use raft_core::node::Hooks;
 use raft_core::snapshot::SnapshotView;
 use raft_core::state_machine::{ApplyError, Digester, StateMachine};
 use raft_core::types::EntryId;
@@ -39,7 +39,7 @@ impl<A: DiskApplication> OnDisk<A> {
     }
 
     /// Reads the stored entry id. Called with the data directory locked, so no earlier process can still be writing.
-    pub(super) fn attach(&mut self, parts: &mut ExtraParts<Self>) -> Result<(), StartError> {
+    pub(super) fn attach(&mut self, parts: &mut Hooks<Self>) -> Result<(), StartError> {
         parts.drops_in_background = true;
         self.applied = self.application.applied().map_err(|source| StartError::Database { source })?;
         Ok(())

@@ -5,10 +5,11 @@
 //! stale request nor a copy of a running member can replace an address that works.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use raft_core::configuration::{Configuration, MemberChange};
 use raft_core::node::NodeHandle;
 use raft_core::state_machine::StateMachine;
@@ -21,8 +22,8 @@ use crate::node::bootstrap::{GREETING_TIMEOUT, Introduction, MAX_GREETING_TIMEOU
 use crate::node::calls::call_once;
 use crate::node::calls::forward::Forwarder;
 use crate::node::reconfiguration::change_members;
+use crate::replica::Address;
 use crate::replica::protocol::Request;
-use crate::replica::{Address, lock};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -93,7 +94,7 @@ impl<M: StateMachine> AddressRecorder<M> {
         let request = Request::Moved(*node_id, peer_address.clone()).encode(Bytes::new());
         let dialer = Dialer::new(&*self.connector, &self.local, GREETING_TIMEOUT);
         for address in join {
-            if let Ok(Some(stream)) = dialer.open_stream(address).await {
+            if let Ok(stream) = dialer.open_stream(address).await {
                 call_once(stream, &request, GREETING_TIMEOUT).await;
             }
         }
@@ -116,10 +117,10 @@ impl<M: StateMachine> AddressRecorder<M> {
         };
         match self.replace(id, old, &address).await {
             Ok(()) => {
-                lock(&self.refusals).remove(&id);
+                self.refusals.lock().remove(&id);
                 tracing::info!(member = %id, from = old, to = address, "recorded a member's new address");
             }
-            Err(reason) if lock(&self.refusals).insert(id, reason) != Some(reason) => {
+            Err(reason) if self.refusals.lock().insert(id, reason) != Some(reason) => {
                 tracing::info!(member = %id, from = old, to = address, reason, "did not record a member's new address");
             }
             Err(_) => {}

@@ -6,9 +6,10 @@
 //! depends only on its seed.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use raft_core::state_machine::ApplyError;
 use raft_core::testing::dice::Dice;
 use raft_core::types::LogIndex;
@@ -90,8 +91,7 @@ impl<Old: Comparable, A: Comparable> UpgradeState<Old, A> {
 
 impl<Old: Application, A: Application> Oracle<Old, A> {
     fn record(&self) -> MutexGuard<'_, Record<Old, A>> {
-        // Ignore poisoning: a panic ends the run, after which the lock is taken only for cleanup and to read `finding`.
-        self.record.lock().unwrap_or_else(PoisonError::into_inner)
+        self.record.lock()
     }
 }
 

@@ -31,7 +31,7 @@ use crate::limits::FAILED_STEP_BACKOFF;
 use crate::server::rpc::call::{Call, unexpected};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
-use crate::store::{Access, Rights};
+use crate::store::Access;
 
 pub(crate) async fn authenticate(
     mut call: Call,
@@ -66,7 +66,7 @@ async fn read_access_as_root(call: &mut Call) -> Result<Arc<Access>, Status> {
         sleep(FAILED_STEP_BACKOFF).await;
     }
     let access = call.api.service.access();
-    access.rights(call.api.user).and_then(Rights::everything).map_err(errors::access)?;
+    call.api.require_root(&access)?;
     Ok(access)
 }
 

@@ -202,6 +202,6 @@ async fn members(call: &mut Call) -> Result<(ResponseHeader, Vec<Member>), Statu
 }
 
 /// Parses the hexadecimal digits of an id. Returns 0 if the text is invalid.
-pub(crate) fn parse_hex_id(digits: &str) -> u64 {
+fn parse_hex_id(digits: &str) -> u64 {
     u64::from_str_radix(digits, 16).unwrap_or(0)
 }

@@ -91,7 +91,10 @@ async fn transaction(mut call: Call, request: txn_decode::Received) -> Result<Tx
     if !service.parts().profile.follows_etcd_rules {
         operation::sort_before_truncating(&mut request);
     }
-    let transaction = operation::transaction(&request, service.parts().request_limits.txn_ops())?;
+    let mut transaction = operation::transaction(&request, service.parts().request_limits.txn_ops())?;
+    if service.cluster_version() < Some(crate::store::VERSION_7) {
+        operation::compare_leases_unsigned(&mut transaction);
+    }
     overlap::check(&transaction)?;
     check_length(&call, &request, !transaction.is_read_only())?;
     let options = TxnOptions {

@@ -16,7 +16,7 @@ use kv_client::protocol::{self, Answer, Body, Refusal, decode_head};
 use tokio::time::Instant;
 
 use crate::limits::{
-    MAX_LEASE_KEYS_BYTES, MAX_RENEWALS_PER_BATCH, MAX_RENEWALS_PER_SMALL_BATCH,
+    MAX_LEASE_KEYS_BYTES, MAX_LEASES_PER_PAGE, MAX_RENEWALS_PER_BATCH, MAX_RENEWALS_PER_SMALL_BATCH,
     MAX_WAITING_RENEWALS_PER_STREAM, MIN_LEASE_TTL_SECONDS, RENEWAL_COST_BYTES,
 };
 use crate::server::rpc::call::{Call, Served, unexpected};
@@ -97,6 +97,9 @@ pub(crate) async fn keep_alive(
         };
         let header = Some(api.header(renewed.revision, renewed.term));
         has_renewed |= renewed.results.iter().any(|result| matches!(result, Renewed::Done { .. }));
+        if renewed.results.iter().any(|result| matches!(result, Renewed::Denied(AccessError::Denied))) {
+            api.client.log_denial(api.user, "lease", None);
+        }
         for (lease, result) in leases.iter().zip(renewed.results) {
             let ttl = match result {
                 Renewed::Done { ttl_ms } => seconds(ttl_ms).max(MIN_LEASE_TTL_SECONDS),
@@ -192,11 +195,11 @@ pub(crate) async fn leases(mut call: Call, _: LeaseLeasesRequest) -> Result<Leas
         let after = all.last().map_or(0, |last: &LeaseStatus| last.id.cast_unsigned());
         let Served { data, header, .. } = call.request(Body::Leases { after }).await?;
         let page: Vec<protocol::LeaseStatus> = decode_lease_page(&data)?;
-        if page.is_empty() {
-            return Ok(LeaseLeasesResponse { header: Some(header), leases: all });
-        }
         memory.push(call.api.reserve(Use::Pages, 2 * page.len() * size_of::<LeaseStatus>())?);
         all.extend(page.iter().map(|status| LeaseStatus { id: status.lease.cast_signed() }));
+        if page.len() < MAX_LEASES_PER_PAGE {
+            return Ok(LeaseLeasesResponse { header: Some(header), leases: all });
+        }
     }
 }
 

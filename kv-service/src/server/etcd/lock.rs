@@ -6,7 +6,6 @@
 
 mod candidate;
 
-use std::convert::Infallible;
 use std::mem;
 use std::sync::Arc;
 
@@ -124,7 +123,7 @@ async fn stream_leaders(
     name: &[u8],
     responses: &ResponseSender,
     last_sent: &mut i64,
-) -> Result<Infallible, Status> {
+) -> Result<!, Status> {
     let mut send = |header, pair: KeyValue| {
         if mem::replace(last_sent, pair.mod_revision) != pair.mod_revision {
             responses.send(&LeaderResponse { header: Some(header), kv: Some(pair) });

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use kv_client::command::{Command, Outcome, UserId};
 use kv_client::etcd::etcdserverpb::alarm_request::AlarmAction;
 use kv_client::etcd::etcdserverpb::downgrade_request::DowngradeAction;
@@ -11,55 +10,46 @@ use kv_client::etcd::etcdserverpb::{
     DowngradeInfo, DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest,
     HashResponse, MoveLeaderRequest, MoveLeaderResponse, StatusRequest, StatusResponse,
 };
-use kv_client::protocol::{Answer, Body, MoveRefusal, NodeStatus, Refusal, Severity};
+use kv_client::protocol::{Answer, Body, MoveRefusal, Refusal};
+use raft_core::NodeId;
 use tokio::time::{Instant, timeout};
 
 use super::ETCD_VERSION;
-use super::cluster::parse_hex_id;
-use crate::server::rpc::call::{Call, Served, unexpected};
+use crate::server::rpc::call::{Call, unexpected};
 use crate::server::rpc::errors;
 use crate::server::rpc::status::{Code, Status};
 use crate::service::{Parts, WriteCheckError};
-use crate::store::{Alarm, AlarmKind, ExtraCommand};
+use crate::store::{Alarm, AlarmCommand, AlarmKind};
 
 /// How long `Defragment` lets watches read a revision before it discards that revision.
 const WATCH_GRACE: Duration = Duration::from_secs(1);
 
-/// Returns the status of this node.
-pub(crate) async fn node_status(call: &mut Call) -> Result<(Served<()>, NodeStatus), Status> {
-    let Served { data, mut header, .. } = call.request(Body::Status).await?;
-    let status = NodeStatus::decode(&data).map_err(|_error| unexpected())?;
-    header.revision = status.store.revision.cast_signed();
-    Ok((Served { answer: (), data: Bytes::new(), header }, status))
-}
-
-pub(crate) async fn status(mut call: Call, _: StatusRequest) -> Result<StatusResponse, Status> {
-    let (served, status) = node_status(&mut call).await?;
-    let NodeStatus { log, store, members, node_id, leader_id, .. } = &status;
-    let bytes = call.api.service.used_bytes().await.cast_signed();
+pub(crate) async fn status(call: Call, _: StatusRequest) -> Result<StatusResponse, Status> {
+    let api = &call.api;
+    api.client.count_calls(api.user, 1, Instant::now());
+    let status = api.service.summary(api.user).await.map_err(|refusal| api.refused(&refusal))?;
+    let raft = &status.node.raft;
+    let term = raft.hard_state.current_term.0;
     let describe = |alarm: Alarm| match (alarm.member, alarm_type(alarm.kind).as_str_name()) {
         (0, kind) => format!("alarm:{kind} "),
         (member, kind) => format!("memberID:{member} alarm:{kind} "),
     };
-    let alarms = call.api.service.local_alarms().into_iter().map(describe);
-    let problems =
-        call.api.service.status_message().await.into_iter().flat_map(|message| message.report.problems);
-    let error_messages =
-        problems.filter(|problem| problem.severity == Severity::Error).map(|problem| problem.message);
-    let no_leader = leader_id.is_none().then(|| errors::no_leader().text.into_owned());
+    let alarms = api.service.local_alarms().into_iter().map(describe);
+    let error_messages = status.errors.into_iter().map(|problem| problem.message);
+    let no_leader = raft.leader.is_none().then(|| errors::no_leader().text.into_owned());
     Ok(StatusResponse {
-        header: Some(served.header),
+        header: Some(api.header(status.revision, term)),
         version: ETCD_VERSION.to_owned(),
-        db_size: bytes,
-        leader: leader_id.as_deref().map_or(0, parse_hex_id),
-        raft_index: log.commit_index,
-        raft_term: status.term,
-        raft_applied_index: log.applied_index,
+        db_size: status.used_bytes.cast_signed(),
+        leader: raft.leader.map_or(0, NodeId::get),
+        raft_index: raft.commit_index.0,
+        raft_term: term,
+        raft_applied_index: status.node.applied.index.0,
         errors: error_messages.chain(no_leader).chain(alarms).collect(),
-        db_size_in_use: bytes,
-        is_learner: members.iter().any(|member| member.node_id == *node_id && !member.voter),
+        db_size_in_use: status.used_bytes.cast_signed(),
+        is_learner: api.service.is_learner(),
         storage_version: ETCD_VERSION.to_owned(),
-        db_size_quota: store.quota.cast_signed(),
+        db_size_quota: api.service.parts().shared.quota.bytes().cast_signed(),
         downgrade_info: Some(DowngradeInfo::default()),
     })
 }
@@ -87,7 +77,7 @@ pub(crate) async fn alarm(mut call: Call, request: AlarmRequest) -> Result<Alarm
             all.filter(|alarm| kind.is_none_or(|kind| kind == alarm.kind)).collect()
         }
         (AlarmAction::Activate, Some(alarm)) => {
-            call.apply_extra(&ExtraCommand::RaiseAlarm(alarm)).await?;
+            call.apply_alarm_command(&AlarmCommand::RaiseAlarm(alarm)).await?;
             call.catch_up().await?;
             Vec::from_iter(find_active_alarm(&call, alarm))
         }
@@ -95,7 +85,7 @@ pub(crate) async fn alarm(mut call: Call, request: AlarmRequest) -> Result<Alarm
         (_, None) => Vec::new(),
     };
     let member = |alarm: Alarm| AlarmMember { member_id: alarm.member, alarm: alarm_type(alarm.kind).into() };
-    let header = Some(node_status(&mut call).await?.0.header);
+    let header = Some(call.header().await?);
     Ok(AlarmResponse { header, alarms: alarms.into_iter().map(member).collect() })
 }
 
@@ -135,7 +125,7 @@ async fn disarm(call: &mut Call, requested: Alarm) -> Result<Option<Alarm>, Stat
         call.api.service.prepare_disarm().await;
     }
     if call.api.service.replicates_alarms() {
-        call.apply_extra(&ExtraCommand::ClearAlarm(requested)).await?;
+        call.apply_alarm_command(&AlarmCommand::ClearAlarm(requested)).await?;
         call.catch_up().await?;
     }
     Ok(active_alarm)

@@ -5,7 +5,6 @@
 use std::io;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use hyper::{Response, StatusCode};
 use kv_client::etcd::etcdserverpb::{SnapshotRequest, SnapshotResponse};
@@ -14,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::ETCD_VERSION;
-use crate::backup::format::{Contents, HASH_BYTES};
+use crate::backup::format::{self, Contents, HASH_BYTES};
 use crate::backup::sending::BackupSender;
 use crate::server::rpc::framing::Encoding;
 use crate::server::rpc::requests::Requests;
@@ -22,6 +21,9 @@ use crate::server::rpc::responses::{Outgoing, ResponseSender, spawn_handler, tex
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
 use crate::service::WithoutLeader;
+
+/// Protobuf field number of `SnapshotResponse.blob`.
+const BLOB: u32 = 3;
 
 /// A backup that a background thread produces in chunks.
 struct Download {
@@ -48,7 +50,8 @@ impl Download {
             .service
             .copy_for_backup(api.user, without_leader)
             .await
-            .map_err(|refusal| errors::refused(&refusal))?;
+            .map_err(|refusal| errors::refused(&refusal))
+            .inspect_err(|status| api.log_if_denied(status, "snapshot", None))?;
         let copy_guard = store.register_copy();
         let has_etcd_format = prefers_etcd_format && store.allows_etcd_format();
         // The closure owns the permit, because its thread keeps running even if the client cancels the call.
@@ -63,7 +66,9 @@ impl Download {
         let dir = api.service.parts().dir.clone();
         let write = move || {
             let _until_written = permit;
-            BackupSender::run(contents, copy_guard, &dir, sender).map(drop)
+            BackupSender::run(contents, copy_guard, &dir, sender, |contents, out| {
+                format::write(contents, out)
+            })
         };
         let writer = spawn_blocking(write);
         Ok(Self { length, has_etcd_format, chunks, writer })
@@ -112,10 +117,15 @@ pub(crate) async fn stream(
         Download::start(&api, api.service.parts().config.etcd_snapshots, WithoutLeader::UseLocalLog).await?;
     // As in etcd, `remaining_bytes` excludes the trailing hash.
     let uncounted = if download.has_etcd_format { HASH_BYTES } else { 0 };
-    let send = |chunk, remaining: u64| {
+    let send = |chunk: Vec<u8>, remaining: u64| {
         let remaining_bytes = remaining.saturating_sub(uncounted);
-        let (blob, version) = (Bytes::from(chunk), ETCD_VERSION.to_owned());
-        responses.send(&SnapshotResponse { header: None, remaining_bytes, blob, version });
+        let head =
+            SnapshotResponse { remaining_bytes, version: ETCD_VERSION.to_owned(), ..Default::default() };
+        match responses.encoding() {
+            Encoding::Json => responses.send(&SnapshotResponse { blob: chunk.into(), ..head }),
+            // The blob comes last, so that it is sent without a copy.
+            Encoding::Grpc => responses.send_with_last_field(&head, BLOB, chunk),
+        }
     };
     download.for_each_chunk(&responses, send).await
 }

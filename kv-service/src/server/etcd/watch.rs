@@ -23,7 +23,6 @@ use std::sync::Arc;
 use kv_client::command::AccessError;
 use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
 use kv_client::etcd::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
-use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use admission::{Admission, Reserved};
@@ -32,10 +31,12 @@ pub(crate) use events::events;
 use oversized_revision::OversizedRevision;
 use watcher::{ReadOutcome, Watcher};
 
-use crate::limits::{
-    FAILED_STEP_BACKOFF, MAX_EAGER_PROGRESS_WATCHES, MAX_PROGRESS_BACKOFF, MAX_WATCH_READS_PER_TURN,
-    MAX_WATCH_REQUESTS_PER_BATCH, MIN_PROGRESS_BACKOFF, RESTRICTED_CONNECTION_TIMEOUT,
+use crate::limits::watches::{
+    MAX_EAGER_PROGRESS_WATCHES, MAX_INLINE_WATCH_READS, MAX_PROGRESS_BACKOFF, MAX_WATCH_READS_PER_TURN,
+    MAX_WATCH_REQUESTS_PER_BATCH, MIN_PROGRESS_BACKOFF, WATCH_BATCH_INTERVAL,
 };
+use crate::limits::{FAILED_STEP_BACKOFF, RESTRICTED_CONNECTION_TIMEOUT};
+use crate::server::placement::leave_consensus_thread;
 use crate::server::rpc::call::Call;
 use crate::server::rpc::requests::Requests;
 use crate::server::rpc::responses::{ResponseSender, unless_too_large};
@@ -44,6 +45,7 @@ use crate::server::rpc::{Api, errors};
 use crate::service::{Share, Work};
 use crate::store::Feed;
 use crate::tasks::notifier::Inbox;
+use crate::tasks::workers::Workers;
 
 /// The cancel reason for a watch whose user may not read the keys. etcd clients recognise the error by this exact text.
 const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
@@ -93,15 +95,16 @@ pub(crate) async fn serve(
         Stream { api, sender, inbox: Arc::default(), open: OpenWatches::default(), needed_bytes: 0 };
     let (mut waiting, mut requests_ended, mut progress_timer) = (Batch::new(), false, pin!(sleep(interval)));
     let mut catching_up: Option<Pin<Box<dyn Future<Output = Option<Batch>> + Send>>> = None;
+    let mut next_batch_at = None;
     loop {
         stream.serve_progress_request();
         let check_at = stream.open.progress_request.map(|request| request.check_at);
-        if catching_up.is_none() && !waiting.is_empty() {
+        if catching_up.is_none() && next_batch_at.is_none() && !waiting.is_empty() {
             // Catch up in a separate task. Otherwise the linearizable read would hold a slot in the node's queue
             // whenever this task is blocked on a slow client.
             let caught_up =
                 catch_up_for(Arc::clone(&stream.api), stream.sender.clone(), mem::take(&mut waiting));
-            catching_up = Some(Box::pin(stream.api.service.workers().run(caught_up)));
+            catching_up = Some(Box::pin(Workers::default().run(caught_up)));
         }
         tokio::select! {
             biased;
@@ -114,8 +117,12 @@ pub(crate) async fn serve(
             },
             Some(batch) = async { Some(catching_up.as_mut()?.await) } => {
                 catching_up = None;
-                stream.handle(batch.ok_or_else(errors::stopped)?).await;
+                let batch = batch.ok_or_else(errors::stopped)?;
+                // A client that has not waited for its responses may have more requests on their way.
+                next_batch_at = (batch.len() + waiting.len() > 1).then(|| Instant::now() + WATCH_BATCH_INTERVAL);
+                stream.handle(batch).await;
             }
+            Some(()) = async { sleep_until(next_batch_at?).await; Some(()) } => next_batch_at = None,
             () = &mut progress_timer => {
                 progress_timer.set(sleep(interval));
                 stream.report_idle_watches();
@@ -203,8 +210,8 @@ impl Stream {
     async fn read(&self, batch: &mut [Box<Watcher>]) -> Option<Vec<ReadOutcome>> {
         let Api { service, client, .. } = &*self.api;
         let _permit = service.permit(client, Work::Watch).await;
-        if batch.len() == MAX_WATCH_READS_PER_TURN {
-            yield_now().await;
+        if batch.len() > MAX_INLINE_WATCH_READS || batch.iter().any(|watcher| watcher.is_behind) {
+            leave_consensus_thread().await;
         }
         let read = |batch: &mut [Box<Watcher>], feed: &Feed| {
             batch.iter_mut().map(|watcher| watcher.read(feed, &self.api, &self.sender)).collect()
@@ -255,8 +262,13 @@ impl Stream {
             let revision = oversized.query.revision;
             let response =
                 WatchResponse { header: self.header(revision), watch_id: watcher.id, ..Default::default() };
-            let (api, sender, fragments) = (&self.api, &self.sender, watcher.accepts_fragments);
-            if unless_too_large(&oversized.copy, oversized.send(api, sender, response, fragments)).await? {
+            let (api, sender, fragments) =
+                (Arc::clone(&self.api), self.sender.clone(), watcher.accepts_fragments);
+            // A worker also drops the copy of the store, which may be the last owner of much memory.
+            let send = async move {
+                unless_too_large(&oversized.copy, oversized.send(&api, &sender, response, fragments)).await
+            };
+            if self.api.service.workers().run(send).await.ok_or_else(errors::stopped)?? {
                 watcher.mark_sent(revision);
             }
             self.open.watchers.insert(watcher.id, watcher);
@@ -302,6 +314,7 @@ impl Stream {
             }
             ReadOutcome::Denied(AccessError::LoggedOut) => return Err(errors::login_ended()),
             ReadOutcome::Denied(_) => {
+                self.api.client.log_denial(self.api.user, "watch", None);
                 self.sender.send(&WatchResponse { cancel_reason: DENIED.to_owned(), ..canceled() });
                 return Ok(());
             }

@@ -1,7 +1,6 @@
 //! Serves one HTTP connection. gRPC clients use HTTP/2 from the first byte, and all other clients
 //! use HTTP/1.1, from which they can upgrade to a WebSocket.
 
-use std::convert::Infallible;
 use std::io;
 use std::pin::Pin;
 use std::sync::atomic::AtomicBool;
@@ -91,7 +90,7 @@ pub(crate) async fn serve_with<F: Future<Output = Response<Outgoing>>>(
             if response.extensions().get::<CloseConnection>().is_some() {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
-            Ok::<_, Infallible>(response)
+            Ok::<_, !>(response)
         })
     });
     let mut http = http1::Builder::new();

@@ -1,4 +1,4 @@
-//! Serves [JSON](kv_client::browsing) reads for the key browser, `kvctl ls` and `kvctl history`.
+//! Serves [JSON](kv_client::internal::browsing) reads for the key browser, `kvctl ls` and `kvctl history`.
 
 mod origin;
 mod pages;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use hyper::Response;
 use hyper::header::{CACHE_CONTROL, HeaderName, HeaderValue, X_CONTENT_TYPE_OPTIONS};
-use kv_client::browsing::{CHANGES_PATH, LEVEL_PATH, MOST_ROWS, VALUE_PATH};
+use kv_client::internal::browsing::{CHANGES_PATH, LEVEL_PATH, MOST_ROWS, VALUE_PATH};
 use percent_encoding::percent_decode_str;
 use tokio::time::Instant;
 
@@ -109,7 +109,9 @@ async fn read_page(api: &Arc<Api>, read: Read, query: &str) -> Result<bytes::Byt
     let task_api = Arc::clone(api);
     let page = api.service.workers().runtime().spawn_blocking(move || {
         let _until_done = (permit, memory);
-        let page = pages::Reader::new(&task_api, &store, is_stale)?.read(read, &query)?;
+        let page = pages::Reader::new(&task_api, &store, is_stale)?.read(read, &query);
+        let key = query.key.as_deref().map(kv_client::command::Keys::One);
+        let page = page.inspect_err(|status| task_api.log_if_denied(status, "read", key))?;
         Ok(task_api.client.memory.charge_response(page))
     });
     page.await.unwrap_or_else(|_stopped| Err(errors::stopped()))
@@ -120,6 +122,10 @@ async fn read_page(api: &Arc<Api>, read: Read, query: &str) -> Result<bytes::Byt
 async fn catch_up_or_stale(api: &Arc<Api>, accepts_stale: bool) -> Result<bool, Status> {
     let mut call = Call::with_default_timeout(api);
     if !accepts_stale {
+        return call.catch_up().await.map(|()| false);
+    }
+    // A node that has just restarted would show an older state than before.
+    if !api.service.health().current().has_caught_up {
         return call.catch_up().await.map(|()| false);
     }
     call.deadline = Instant::now() + LEADER_TIMEOUT;

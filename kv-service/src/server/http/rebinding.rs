@@ -5,19 +5,20 @@
 
 use std::net::IpAddr;
 
-use hyper::header::{ACCEPT_LANGUAGE, HeaderMap, USER_AGENT};
+use hyper::header::HeaderMap;
 use hyper::{Response, StatusCode};
-use kv_client::browsing::TOOL_HEADER;
+use kv_client::internal::browsing::TOOL_HEADER;
 
 use crate::server::rpc::Api;
 use crate::server::rpc::policy::host;
 use crate::server::rpc::responses::{Outgoing, text};
 
-/// Returns an error response if a request for keys or a backup must be rejected.
+/// Returns an error response if a request for keys, prefixes or a backup must be rejected.
 pub(super) fn rejection(api: &Api, path: &str, headers: &HeaderMap) -> Option<Response<Outgoing>> {
     let is_for_keys = path.starts_with("/ui/keys");
-    // For backups, check only browsers, because scripts may use any hostname for the node.
-    let is_guarded = is_for_keys || (path == "/snapshot" && is_browser(headers));
+    // A browser sends no password to a foreign host name, so with authentication, scripts may use any name.
+    let is_for_operators = path == "/top" || path.starts_with("/snapshot");
+    let is_guarded = is_for_keys || (is_for_operators && !api.service.access().is_enabled());
     if !is_guarded || headers.contains_key(TOOL_HEADER) {
         return None;
     }
@@ -32,7 +33,7 @@ pub(super) fn rejection(api: &Api, path: &str, headers: &HeaderMap) -> Option<Re
     }
     Some(text(
         StatusCode::MISDIRECTED_REQUEST,
-        "the node does not advertise this host name: use its IP address, an advertised name, or TLS\n",
+        "the node does not advertise this host name: use its IP address, an advertised name or TLS, or list it in --allowed-hosts, together with all other names and addresses that HTTP clients use\n",
     ))
 }
 
@@ -47,12 +48,4 @@ fn is_trusted_host(api: &Api, host: &str) -> bool {
         || host.eq_ignore_ascii_case("localhost")
         || api.policy.lists_host(host)
         || urls.iter().any(is_advertised)
-}
-
-/// Detects browsers. Excludes PowerShell, whose user agent also says Mozilla, and Node.js, which sends `Accept-Language:
-/// *`.
-fn is_browser(headers: &HeaderMap) -> bool {
-    let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
-    let has_language = headers.get(ACCEPT_LANGUAGE).is_some_and(|language| language != "*");
-    has_language || (agent.starts_with("Mozilla/") && !agent.contains("PowerShell"))
 }

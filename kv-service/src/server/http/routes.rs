@@ -163,8 +163,8 @@ fn route_rpc(api: Arc<Api>, request: Request<Incoming>) -> Route {
     };
     if encoding == Encoding::Json && api.certificate_user().is_some() && api.service.access().is_enabled() {
         // Reject the call as etcd does, so that a certificate grants no more access in kvd than in etcd.
-        let reason =
-            "the JSON gateway does not accept a CommonName as the user: use a certificate without one\n";
+        let reason = "the JSON gateway does not accept a CommonName as the user: use a certificate without one, from kvctl cert \
+             client NAME --no-common-name\n";
         return immediate(text(StatusCode::BAD_REQUEST, reason));
     }
     if encoding == Encoding::Json && is_websocket(&request) {

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use kv_client::command::UserId;
+use kv_client::internal::{LONG_REPLY_LIMITS, frame_limits};
 use kv_client::protocol::SIGN_OF_LIFE;
-use kv_client::{LONG_REPLY_LIMITS, frame_limits};
 use raft_net::connector::{BoxStream, write_some};
 use raft_net::frame::{FrameDecoder, FrameLimits, HEADER_BYTES, WriteBuffer};
 use tokio::io::{AsyncReadExt, ReadHalf, WriteHalf};

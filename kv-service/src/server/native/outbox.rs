@@ -7,14 +7,15 @@
 //! Responses to requests already in flight are bounded by the memory budget.
 
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::Poll;
 
 use bytes::{Buf, Bytes};
 use futures_util::future::BoxFuture;
 use kv_client::command::{CommandError, Field};
-use kv_client::frame_limits;
+use kv_client::internal::frame_limits;
 use kv_client::protocol::{Answer, BadRequest, Refusal, Reply};
+use parking_lot::{Mutex, MutexGuard};
 use raft_net::frame::FrameLimits;
 use raft_net::frame::WriteBuffer;
 use tokio::sync::Notify;
@@ -38,6 +39,7 @@ struct State {
     frames: WriteBuffer,
     /// The longest frame that the client reads.
     limits: FrameLimits,
+    protocol: u16,
     /// The memory reserved for `frames`.
     memory: Share,
     /// The buffer in which each head is encoded, so that a response needs no allocation.
@@ -62,14 +64,20 @@ impl Outbox {
         let memory = client.memory.charge(Use::Unread, 0);
         let limits = frame_limits(protocol);
         let frames = WriteBuffer::new(limits);
-        let state =
-            State { waiting: Waiting::default(), frames, limits, memory, head: Vec::new(), broken: false };
+        let state = State {
+            waiting: Waiting::default(),
+            frames,
+            limits,
+            protocol,
+            memory,
+            head: Vec::new(),
+            broken: false,
+        };
         Self { client, state: Mutex::new(state), filled: Notify::new() }
     }
 
-    /// A panic never leaves the state invalid, so a poisoned lock is safe to use.
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Registers a pending request. Pass the returned ID to `respond` to send its response.
@@ -165,6 +173,10 @@ impl State {
             result.as_ref().ok().and_then(|answer| oversize_error(answer, &data, self.limits))
         {
             (result, data) = (Err(Refusal::BadRequest(BadRequest::Command(error))), Bytes::new());
+        }
+        if self.protocol < 3 && matches!(result, Err(Refusal::RoleFull { .. } | Refusal::RoleTooFast { .. }))
+        {
+            result = Err(Refusal::NoRoom);
         }
         self.head.clear();
         postcard::to_io(&Reply { id, revision, term, index, result }, &mut self.head)

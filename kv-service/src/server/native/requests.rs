@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
-use kv_client::command::{Limits, UserId};
+use kv_client::command::Limits;
 use kv_client::protocol::{self, BadRequest, HeadError, ProtocolRange, Refusal, decode_head};
 use raft_net::frame::Frame;
 use tokio::time::Instant;
@@ -21,13 +21,13 @@ use crate::service::{Caller, Reply, ReplySink, Request, RequestContext, Service,
 /// connection.
 pub(super) async fn submit(
     service: &Arc<Service>,
-    mut caller: Caller,
+    caller: Caller,
     frame: Frame,
     share: Share,
     outbox: &Arc<Outbox>,
 ) -> Result<(), ConnectionError> {
     let refuse = |id, bad| outbox.respond_now(id, service.refused(Refusal::BadRequest(bad)));
-    let protocol::Request { id, deadline_ms, user, body } = match decode_head(&frame.head) {
+    let protocol::Request { id, deadline_ms, body, .. } = match decode_head(&frame.head) {
         Ok(request) => request,
         Err(error) => {
             refuse(id_of(&frame.head, error)?, BadRequest::Undecodable { protocol: ProtocolRange::OURS });
@@ -38,11 +38,6 @@ pub(super) async fn submit(
     // node.
     if matches!(body, protocol::Body::Watch(_)) && outbox.client().memory.is_restricted() {
         return Err(ConnectionError::NoMemory);
-    }
-    // Only another node (`UserId::CLUSTER`) may act on behalf of a user. That node has
-    // authenticated the user before forwarding the request.
-    if caller.user == UserId::CLUSTER {
-        caller.user = user.unwrap_or(UserId::CLUSTER);
     }
     let began = Instant::now();
     outbox.client().count_calls(caller.user, 1, began);

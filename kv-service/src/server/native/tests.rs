@@ -5,6 +5,7 @@ mod restricted;
 mod stopping;
 mod waiting_reads;
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::PathBuf;
@@ -154,7 +155,9 @@ impl Node {
         let id = NodeId::new(1).expect("1 is not 0");
         let node = start_consensus(id, Noop, node::channels());
         bootstrap(&node, id, 1).await;
-        Self::serve(id, node)
+        let started = Self::serve(id, node);
+        started.context.service.health().update(|condition| condition.has_caught_up = true);
+        started
     }
 
     fn serve(id: NodeId, node: NodeHandle<Store>) -> Self {
@@ -312,7 +315,7 @@ async fn a_client_without_a_hello_message_is_disconnected() {
     let (mut client, server_task) = node.dial();
     client.write_all(&PREAMBLE[..2]).await.unwrap();
     let result = server_task.await.unwrap();
-    assert!(matches!(result, Err(ConnectionError::HandshakeTimeout(_))), "{result:?}");
+    assert_matches!(result, Err(ConnectionError::HandshakeTimeout(_)));
     assert_elapsed(began.elapsed(), HELLO_TIMEOUT);
 }
 
@@ -331,7 +334,7 @@ async fn a_waiting_client_receives_keep_alives() {
             pending::<()>().await;
         });
         let (reply, keep_alives) = reply_after_keep_alives(&mut reader).await;
-        assert!(matches!(reply.result, Err(Refusal::RevisionNotReached { .. })), "{reply:?}");
+        assert_matches!(reply.result, Err(Refusal::RevisionNotReached { .. }), "{reply:?}");
         let max = (2000 / SIGN_OF_LIFE.as_millis()) as usize;
         assert!(
             (max - 1..=max).contains(&keep_alives),
@@ -348,7 +351,7 @@ async fn a_client_that_stops_in_the_middle_of_a_frame_is_disconnected() {
     client.write_all(&request[..request.len() - 1]).await.unwrap();
     let began = Instant::now();
     let result = server_task.await.unwrap();
-    assert!(matches!(result, Err(ConnectionError::Stalled(_))), "{result:?}");
+    assert_matches!(result, Err(ConnectionError::Stalled(_)));
     assert_elapsed(began.elapsed(), STALL_TIMEOUT);
 }
 
@@ -365,7 +368,7 @@ async fn a_client_that_does_not_read_responses_is_disconnected() {
         }
     }
     let result = server_task.await.unwrap();
-    assert!(matches!(result, Err(ConnectionError::Stalled(_))), "{result:?}");
+    assert_matches!(result, Err(ConnectionError::Stalled(_)));
     assert_elapsed(began.elapsed(), STALL_TIMEOUT);
 }
 
@@ -384,7 +387,7 @@ async fn a_client_that_sends_a_request_too_slowly_is_disconnected() {
         sleep(STALL_TIMEOUT / 4).await;
     }
     let result = server_task.await.unwrap();
-    assert!(matches!(result, Err(ConnectionError::TooSlow(_))), "{result:?}");
+    assert_matches!(result, Err(ConnectionError::TooSlow(_)));
     let header = u32::try_from(HEADER_BYTES).expect("fits in u32") * STALL_TIMEOUT / 4;
     assert!(began.elapsed() >= REQUEST_ARRIVAL_TIMEOUT + header - STALL_TIMEOUT / 4);
 }
@@ -432,7 +435,7 @@ async fn a_request_waits_for_memory_without_delaying_smaller_ones() {
     writing.await.unwrap().unwrap();
     assert_elapsed(began.elapsed(), Duration::from_secs(3));
     let response = reply(&mut blocked).await;
-    assert!(matches!(response.result, Err(Refusal::BadRequest(_))), "{response:?}");
+    assert_matches!(response.result, Err(Refusal::BadRequest(_)), "{response:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -20,7 +20,7 @@ use crate::server::placement::leave_consensus_thread;
 use crate::service::{
     Caller, Condition, Lifecycle, Request, RequestContext, ServiceResponse, Share, Trace, Use, Withdrawal,
 };
-use crate::store::{AlarmKind, ExtraCommand};
+use crate::store::{AlarmCommand, AlarmKind};
 
 /// An etcd API call, with its timeout and the memory reserved for its request.
 pub(crate) struct Call {
@@ -224,8 +224,11 @@ impl Call {
         self.apply_encoded(bytes.into(), Caller::default()).await
     }
 
-    /// Like [`apply`](Self::apply), for an [`ExtraCommand`]. Alarms never block these commands.
-    pub(crate) async fn apply_extra(&mut self, command: &ExtraCommand) -> Result<Served<Outcome>, Status> {
+    /// Like [`apply`](Self::apply), for an [`AlarmCommand`]. Alarms never block these commands.
+    pub(crate) async fn apply_alarm_command(
+        &mut self,
+        command: &AlarmCommand,
+    ) -> Result<Served<Outcome>, Status> {
         let mut bytes = Vec::new();
         command.encode(&mut bytes);
         self.apply_encoded(bytes.into(), Caller::default()).await

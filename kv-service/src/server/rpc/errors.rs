@@ -34,7 +34,7 @@ pub(super) fn not_caught_up() -> Status {
 
 /// The error if the node is busy, or has no memory left for another open stream or watch.
 pub(crate) fn too_many_requests() -> Status {
-    Status::new(Code::ResourceExhausted, "etcdserver: too many requests")
+    Status { is_overload: true, ..Status::new(Code::ResourceExhausted, "etcdserver: too many requests") }
 }
 
 /// Like [`too_many_requests`], for streams and logins. Any other code makes the Go client and jetcd close their watches
@@ -85,7 +85,7 @@ pub(super) fn disk_full() -> Status {
 
 /// Whether a call that failed with `status` may succeed if retried on this node.
 pub(crate) fn is_temporary(status: &Status) -> bool {
-    status.code == Code::Unavailable || status.text == too_many_requests().text
+    status.code == Code::Unavailable || status.is_overload
 }
 
 /// The error for a membership change that must wait for an earlier entry.
@@ -106,6 +106,14 @@ pub(crate) fn too_large() -> Status {
 /// The error for a transaction above `--max-txn-ops`.
 pub(crate) fn too_many_operations() -> Status {
     invalid(TOO_MANY_OPERATIONS)
+}
+
+pub(crate) fn nested_too_deeply() -> Status {
+    let limit = kv_client::command::Limits::WIDE.depth;
+    Status::new(
+        Code::InvalidArgument,
+        format!("the txn request is nested more than {limit} levels deep: flatten it"),
+    )
 }
 
 /// The error for a transaction that changes a key twice.
@@ -134,6 +142,10 @@ pub(crate) fn refused(refusal: &Refusal) -> Status {
         Refusal::Compacted { .. } => Status::new(Code::OutOfRange, COMPACTED),
         Refusal::BadRequest(BadRequest::Command(error)) => command(error),
         Refusal::NoRoom => Status::new(Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"),
+        // etcd's clients recognise the NOSPACE alarm by its text, and some by its code alone.
+        Refusal::RoleFull { .. } | Refusal::RoleTooFast { .. } => {
+            Status::new(Code::FailedPrecondition, refusal.to_string())
+        }
         Refusal::MembersUnchanged(ChangeRefusal::UnknownMember { .. } | ChangeRefusal::NoId) => {
             Status::new(Code::NotFound, "etcdserver: member not found")
         }
@@ -208,9 +220,8 @@ pub(crate) fn command(error: &CommandError) -> Status {
         CommandError::Limit { field: Field::Command | Field::Value | Field::Expected, .. } => {
             invalid(TOO_LARGE)
         }
-        CommandError::Limit { field: Field::Operations | Field::Ranges | Field::Depth, .. } => {
-            invalid(TOO_MANY_OPERATIONS)
-        }
+        CommandError::Limit { field: Field::Operations | Field::Ranges, .. } => invalid(TOO_MANY_OPERATIONS),
+        CommandError::Limit { field: Field::Depth, .. } => nested_too_deeply(),
         CommandError::Limit { field: Field::TimeToLive, .. } => {
             Status::new(Code::OutOfRange, "etcdserver: too large lease TTL")
         }

@@ -16,12 +16,14 @@ use super::body::Incoming;
 use super::call::{Call, Needs, with_deadline};
 use super::framing::Encoding;
 use super::requests::{Requests, decode};
-use super::responses::{CloseConnection, Outgoing, ResponseSender, Stream, spawn_handler};
+use super::responses::{CloseConnection, Handler, Outgoing, ResponseSender, Stream, spawn_handler};
 use super::retries::{Refused, Retries};
 use super::status::{Status, set_grpc_status};
 use super::{Api, errors, json};
 use crate::limits::STREAM_COST_BYTES;
+use crate::server::placement::{is_on_consensus_thread, share_thread};
 use crate::service::{Account, Backpressure, Service, Use};
+use crate::tasks::workers::Workers;
 
 /// An incoming call that is awaiting its response.
 pub(crate) struct Exchange {
@@ -137,23 +139,44 @@ impl Exchange {
     where
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
+        self.stream_with(
+            changes,
+            |service, handler| Box::pin(spawn_handler(service.workers(), handler)),
+            handler,
+        )
+    }
+
+    fn stream_with<F>(
+        self,
+        changes: bool,
+        spawn: fn(&Service, Handler) -> Handler,
+        handler: impl FnOnce(Arc<Api>, Requests, ResponseSender) -> F,
+    ) -> Response<Outgoing>
+    where
+        F: Future<Output = Result<(), Status>> + Send + 'static,
+    {
         let requests = Requests::new(self.body, self.encoding, &self.api);
         let needs = Needs { leader: self.needs_leader, changes };
         self.encoding.stream(&Arc::clone(&self.api.client.memory), |sender| {
             let handler = Box::pin(handler(Arc::clone(&self.api), requests, sender));
             let memory = self.api.client.memory.charge(Use::Open, size_of::<F>());
-            spawn_handler(&self.api.service.workers().clone(), async move {
-                let _until_done = memory;
-                let serving = self.api.while_serving(needs, with_deadline(self.expires, handler));
-                let result = self.api.while_logged_in(serving).await.ok_or_else(errors::login_ended)?;
-                let call = Refused::Stream { needs_leader: needs.leader };
-                result.map_err(|reason| self.api.refusal(self.retries, call, reason))
-            })
+            spawn(
+                &Arc::clone(&self.api.service),
+                Box::pin(async move {
+                    let _until_done = memory;
+                    let serving = self.api.while_serving(needs, with_deadline(self.expires, handler));
+                    let result = self.api.while_logged_in(serving).await.ok_or_else(errors::login_ended)?;
+                    let call = Refused::Stream { needs_leader: needs.leader };
+                    result.map_err(|reason| self.api.refusal(self.retries, call, reason))
+                }),
+            )
         })
     }
 
     /// Like [`stream`](Self::stream), but holds back a JSON response's headers until the first message, as etcd does.
     /// Clients such as etcd3gw treat status 200 as confirmation that the watch was created or the lease renewed.
+    ///
+    /// The handler may share the consensus thread, so it must leave that thread before slow work.
     pub(crate) async fn confirmed_stream<F>(
         self,
         changes: bool,
@@ -163,7 +186,7 @@ impl Exchange {
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
         let (encoding, deadline) = (self.encoding, self.deadline);
-        let mut response = self.stream(changes, handler);
+        let mut response = self.stream_with(changes, spawn_beside_connection, handler);
         if let (Encoding::Json, Outgoing::Stream(stream)) = (encoding, response.body_mut()) {
             // Wait slightly longer than the handler, so that its timeout error determines the HTTP status.
             let deadline = deadline + Duration::from_secs(1);
@@ -172,6 +195,19 @@ impl Exchange {
         }
         response
     }
+}
+
+/// Like [`spawn_handler`], but starts on the consensus thread if the connection is there, so that a message wakes no thread.
+fn spawn_beside_connection(service: &Service, handler: Handler) -> Handler {
+    let workers = service.workers();
+    if !is_on_consensus_thread(workers) {
+        return Box::pin(spawn_handler(workers, handler));
+    }
+    let watches = service.watches().clone();
+    let shared = share_thread(workers.clone(), move || watches.has_few_watches(), handler);
+    Box::pin(spawn_handler(&Workers::default(), async {
+        shared.await.unwrap_or_else(|| Err(errors::stopped()))
+    }))
 }
 
 impl Encoding {

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use bytes::{Buf, Bytes, BytesMut};
-use kv_client::input::text::{MARK, is_utf16, without_mark};
+use kv_client::internal::input::text::{MARK, is_utf16, without_mark};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::json;
 
@@ -69,8 +69,8 @@ fn string_length(text: &[u8]) -> Option<usize> {
 pub(crate) fn take_next(text: &mut BytesMut) -> Result<Option<Bytes>, Status> {
     text.advance(text.len() - without_mark(text.trim_ascii_start()).trim_ascii_start().len());
     check_encoding(text)?;
-    // Wait for more input: one byte is too little to detect UTF-16, and a byte order mark can arrive in pieces.
-    if matches!(text[..], [0 | 0xfe | 0xff]) || MARK.starts_with(text) {
+    // Wait for more input: a byte order mark can arrive in pieces.
+    if matches!(text[..], [0xfe | 0xff]) || MARK.starts_with(text) {
         return Ok(None);
     }
     let mut messages = serde_json::Deserializer::from_slice(text).into_iter();
@@ -140,7 +140,7 @@ mod tests {
         assert_eq!(read_next::<PutRequest>(&mut stream).unwrap(), None);
         stream.extend_from_slice(b"\xbf{\"lease\": 7}");
         assert_eq!(read_next::<PutRequest>(&mut stream).unwrap().unwrap().lease, 7);
-        for text in [&b"\xff\xfe{\0}\0"[..], b"{\0}\0", b"\0{\0}"] {
+        for text in [&b"\xff\xfe{\0}\0"[..], b"\xfe\xff\0{\0}"] {
             assert!(read::<PutRequest>(text).unwrap_err().text.contains("UTF-16"));
             assert!(read_next::<PutRequest>(&mut text.into()).unwrap_err().text.contains("UTF-16"));
         }

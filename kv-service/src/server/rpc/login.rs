@@ -5,7 +5,7 @@ use std::sync::Arc;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, ORIGIN, WWW_AUTHENTICATE};
 use hyper::{Method, Request, Response, StatusCode};
-use kv_client::command::{AccessError, Secret, UserId};
+use kv_client::command::{AccessError, Keys, Secret, UserId};
 use kv_client::protocol::{Credentials, Refusal};
 
 use super::body::Incoming;
@@ -14,8 +14,8 @@ use super::responses::{Outgoing, text};
 use super::status::{Code, Status};
 use super::{Api, Scope, errors};
 use crate::service::Use;
+use crate::store::Access;
 use crate::store::token::user_of;
-use crate::store::{Access, Rights};
 
 /// The headers that can contain a token. gRPC clients use the first, and JSON clients the others.
 static TOKEN_HEADERS: [HeaderName; 4] = [
@@ -103,7 +103,10 @@ impl Api {
                     Ok(Arc::new(Self { user: UserId::CLUSTER, is_guest: true, ..Self::clone(&self) }))
                 }
                 None if path == KEEP_ALIVE => Ok(Arc::new(Self { is_guest: true, ..Self::clone(&self) })),
-                None => Err(errors::access(AccessError::Denied)),
+                None => {
+                    self.client.log_denial(UserId::NONE, "certificate without a user", None);
+                    Err(errors::access(AccessError::Denied))
+                }
             };
         };
         let (user, in_use) =
@@ -149,10 +152,26 @@ impl Api {
     /// whether authentication is enabled.
     pub(crate) async fn check_operator(&self) -> Result<(), Status> {
         if self.is_guest {
+            self.client.log_denial(UserId::NONE, "administration", None);
             return Err(errors::access(AccessError::Denied));
         }
         let access = self.service.confirmed_access().await.map_err(|refusal| errors::refused(&refusal))?;
-        access.rights(self.user).and_then(Rights::everything).map_err(errors::access)
+        self.require_root(&access)
+    }
+
+    /// For a call that the service has not executed, and so has not logged.
+    pub(crate) fn log_if_denied(&self, status: &Status, kind: &str, keys: Option<Keys<'_>>) {
+        if status.code == Code::PermissionDenied {
+            self.client.log_denial(self.user, kind, keys);
+        }
+    }
+
+    pub(crate) fn require_root(&self, access: &Access) -> Result<(), Status> {
+        let rights = access.rights(self.user).map_err(errors::access)?;
+        rights.everything().map_err(|denied| {
+            self.client.log_denial(self.user, "administration", None);
+            errors::access(denied)
+        })
     }
 
     /// Returns a copy of this `Api` for another user.

@@ -1,7 +1,7 @@
 //! Which clients the port admits: allowed hosts, CORS origins, certificate users and token expiry.
 
 use hyper::header::{HOST, HeaderMap, HeaderValue, ORIGIN};
-use kv_client::browsing::TOOL_HEADER;
+use kv_client::internal::browsing::TOOL_HEADER;
 use raft_net::connector::Access;
 
 use super::tokens::Tokens;

@@ -5,19 +5,21 @@
 
 use std::mem;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::HeaderMap;
 use hyper::{Response, StatusCode};
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use serde::Serialize;
 use tokio::time::timeout;
 
-use super::framing::Encoding;
+use super::framing::{Encoding, prefix};
 use super::status::{Code, Status, set_grpc_status};
+use crate::backup::etcd::key_value::begin_field;
 use crate::limits::{COPY_CHECK_INTERVAL, MAX_UNREAD_BYTES, UNREAD_RESPONSE_TIMEOUT};
 use crate::service::{Backpressure, Share};
 use crate::store::CopyGuard;
@@ -144,6 +146,24 @@ impl ResponseSender {
         });
     }
 
+    /// Adds a gRPC message that consists of `head` and the bytes field number `field`. Does not copy `value` if the
+    /// connection has taken all earlier messages.
+    pub(crate) fn send_with_last_field(&self, head: &impl Message, field: u32, mut value: Vec<u8>) {
+        let mut start = head.encode_to_vec();
+        begin_field(field, value.len(), &mut start);
+        let mut start = [&prefix(start.len() + value.len()), &start[..]].concat();
+        self.add(|State { bytes, ready, .. }| {
+            if bytes.is_empty() && ready.is_empty() {
+                self.0.backpressure.add(start.len());
+                *ready = self.0.backpressure.release_on_drop(start);
+                *bytes = value;
+            } else {
+                bytes.append(&mut start);
+                bytes.append(&mut value);
+            }
+        });
+    }
+
     /// Starts a message that is sent in several parts. If the handler exits before [`end_message`](Self::end_message),
     /// the response is [`Interrupted`].
     pub(crate) fn begin_message(&self) {
@@ -193,8 +213,7 @@ impl ResponseSender {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // The state is valid even after a panic, so the node ignores a poisoned lock.
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.state.lock()
     }
 
     /// Polls for buffered responses, registering the waker if there are none.
@@ -230,7 +249,7 @@ impl ResponseSender {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.get_mut();
         self.backpressure.remove(state.bytes.len());
     }
 }

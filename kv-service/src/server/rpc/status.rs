@@ -1,10 +1,10 @@
 //! gRPC status codes and messages, and their HTTP equivalents.
 
 use std::borrow::Cow;
-use std::fmt::Write;
 
 use hyper::StatusCode;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use crate::limits::MAX_ERROR_TEXT_BYTES;
 
@@ -35,6 +35,8 @@ pub(crate) struct Status {
     pub(crate) text: Cow<'static, str>,
     /// Whether the connection closes after this error, once its other calls have ended.
     pub(crate) closes_connection: bool,
+    /// Whether the node has refused the call only because it is busy.
+    pub(crate) is_overload: bool,
 }
 
 impl Status {
@@ -43,7 +45,7 @@ impl Status {
         if text.len() > MAX_ERROR_TEXT_BYTES {
             text = format!("{}…", &text[..text.floor_char_boundary(MAX_ERROR_TEXT_BYTES)]).into();
         }
-        Self { code, text, closes_connection: false }
+        Self { code, text, closes_connection: false, is_overload: false }
     }
 
     /// Returns the equivalent HTTP status, for JSON clients.
@@ -83,14 +85,8 @@ pub(crate) fn result_code(headers: &HeaderMap) -> usize {
 
 /// Escapes all bytes that an HTTP header cannot contain, as gRPC requires.
 fn percent_encode(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte {
-            b' '..=b'~' if byte != b'%' => escaped.push(char::from(byte)),
-            _ => write!(escaped, "%{byte:02X}").expect("writing to a String cannot fail"),
-        }
-    }
-    escaped
+    const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
+    utf8_percent_encode(text, ESCAPED).to_string()
 }
 
 #[cfg(test)]

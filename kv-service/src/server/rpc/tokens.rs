@@ -4,11 +4,12 @@
 //! token while a call on that node is using it, and for one TTL after the last such call.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
 use kv_client::command::{Secret, UserId};
+use parking_lot::Mutex;
 
 use crate::limits::{MAX_TOKENS_PER_SWEEP, MAX_TRACKED_TOKENS};
 use crate::store::Access;
@@ -61,8 +62,7 @@ impl Tokens {
         if self.counts_from_login {
             return (issued? >= now().saturating_sub(ttl)).then_some((user, None));
         }
-        // A panic never leaves the map inconsistent, so a poisoned lock can be ignored.
-        let mut uses = self.uses.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut uses = self.uses.lock();
         let last_used = uses.begin((issued?, user.0), now().saturating_sub(ttl))?;
         Some((user, Some(InUse(last_used))))
     }

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::config::ServiceConfig;
 use crate::service::{Service, Shared};
-use crate::store::{Alarm, AlarmKind, ExtraCommand, VERSION_3};
+use crate::store::{Alarm, AlarmCommand, AlarmKind, VERSION_3};
 use crate::tasks::retention::{self, MAX_POLL_INTERVAL};
 
 /// An out-of-space condition that has no replicated alarm yet.
@@ -139,11 +139,11 @@ impl Service {
             self.was_full.fetch_or(has_changed || is_full || automatic.is_some(), Relaxed);
             let command = match automatic {
                 Some(alarm) if is_measured && !is_full && !self.parts.memory.is_at_ceiling() => {
-                    ExtraCommand::ClearAlarm(alarm)
+                    AlarmCommand::ClearAlarm(alarm)
                 }
                 // Wait for the measurement, because the local store can be temporarily oversized during log replay.
                 None if is_measured && self.unreported_alarms.exists.load(Relaxed) => {
-                    ExtraCommand::RaiseAlarm(self.no_space_alarm())
+                    AlarmCommand::RaiseAlarm(self.no_space_alarm())
                 }
                 _ => continue,
             };

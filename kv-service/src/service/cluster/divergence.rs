@@ -7,10 +7,9 @@
 //! A diverged node's `CORRUPT` alarm is not replicated, because older releases would apply it to all members.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use kv_client::protocol::NodeStatus;
+use parking_lot::{Mutex, MutexGuard};
 use raft_core::RoleName;
 use raft_core::configuration::Configuration;
 use raft_core::types::{ClusterId, NodeId};
@@ -56,8 +55,7 @@ impl Divergence {
     }
 
     fn findings(&self) -> MutexGuard<'_, Findings> {
-        // A panic never leaves the value invalid, so a poisoned lock is safe to use.
-        self.findings.lock().unwrap_or_else(PoisonError::into_inner)
+        self.findings.lock()
     }
 }
 
@@ -96,7 +94,7 @@ impl Service {
         self.divergence.check_now.notify_one();
     }
 
-    pub(crate) async fn detect_divergence(&self) -> Infallible {
+    pub(crate) async fn detect_divergence(&self) -> ! {
         tokio::select! {
             biased;
             never = self.compare_at_intervals() => never,
@@ -104,7 +102,7 @@ impl Service {
         }
     }
 
-    async fn compare_at_intervals(&self) -> Infallible {
+    async fn compare_at_intervals(&self) -> ! {
         drop(self.observe().wait_for(|observation| observation.leader.is_some()).await);
         sleep(FIRST_HASH_CHECK_DELAY).await;
         loop {
@@ -117,9 +115,8 @@ impl Service {
     async fn compare(&self) -> Option<()> {
         let members = self.observed.borrow().configuration.clone()?;
         let (local, others) = tokio::join!(self.status_message(), self.query_members());
-        let local = local?.report.status;
-        let hashes =
-            Hashes::from_statuses(others.iter().map(|message| &message.report.status).chain([&local]));
+        let local = local?.status;
+        let hashes = Hashes::from_statuses(others.iter().map(|message| &message.status).chain([&local]));
         let before = self.divergence.findings().clone();
         let diverged_peers =
             others.iter().filter(|message| message.fitness.as_ref().is_some_and(|it| it.has_diverged));
@@ -152,7 +149,7 @@ impl Service {
     }
 
     /// A diverged node must not lead, because the leader computes write results and sends snapshots for all members.
-    async fn step_down_while_diverged(&self) -> Infallible {
+    async fn step_down_while_diverged(&self) -> ! {
         let mut attempts = 0_usize;
         loop {
             self.health().wait_for(|condition| condition.has_diverged).await;

@@ -3,7 +3,6 @@
 mod edits;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -48,13 +47,15 @@ impl Service {
             return self.refused(refusal);
         }
         match request {
-            MemberRequest::Members { changes, force } => match self.change_members(changes, force).await {
-                Ok(EntryId { term, index }) => {
-                    let done = self.response(Ok(Answer::MembersChanged), Bytes::new());
-                    ServiceResponse { term: term.0, index: index.0, ..done }
+            MemberRequest::Members { changes, force } => {
+                match self.change_members(changes, force, user).await {
+                    Ok(EntryId { term, index }) => {
+                        let done = self.response(Ok(Answer::MembersChanged), Bytes::new());
+                        ServiceResponse { term: term.0, index: index.0, ..done }
+                    }
+                    Err(refusal) => self.refused(refusal),
                 }
-                Err(refusal) => self.refused(refusal),
-            },
+            }
             MemberRequest::Leader { to } => self.response(self.move_leader(to).await, Bytes::new()),
         }
     }
@@ -73,6 +74,7 @@ impl Service {
         &self,
         changes: Vec<protocol::MemberChange>,
         force: bool,
+        user: UserId,
     ) -> Result<EntryId, Refusal> {
         let (role, leader) = {
             let observation = self.observed.borrow();
@@ -83,17 +85,18 @@ impl Service {
         }
         let changes: Result<Vec<_>, _> = changes.into_iter().map(core_change).collect();
         let changes = changes.map_err(Refusal::MembersUnchanged)?;
-        tracing::info!(?changes, force, "membership change requested");
+        let user = self.access().describe(user);
+        tracing::info!(%user, ?changes, force, "membership change requested");
         let max_silence = (!force).then_some(self.parts.election_timeout);
         let plan = |members: &_| {
             let changes = changes.iter().map(|change| cap_version(members, change.clone()));
-            Ok::<_, Infallible>((changes.collect(), BTreeMap::new()))
+            Ok::<_, !>((changes.collect(), BTreeMap::new()))
         };
         // If the leader is not ready, the client retries. Waiting here could time out with an unknown outcome.
         let changed =
             reconfiguration::change_members(&self.parts.node, max_silence, Instant::now(), plan).await;
         let id = changed.map_err(|error| self.change_refusal(error))?;
-        tracing::info!(entry = %id, "membership changed");
+        tracing::info!(%user, entry = %id, "membership changed");
         Ok(id)
     }
 
@@ -138,9 +141,7 @@ impl Service {
 
     /// Whether `successor` wins an election that outlasts the transfer from `term`, as it does on a slow disk.
     async fn wins_late(&self, successor: NodeId, term: u64) -> bool {
-        let Some(member) = self.address_of(successor) else { return false };
-        let report = self.member_report(successor, &member.client_address).await;
-        if report.is_none_or(|report| report.status.term <= term) {
+        if self.query_member(successor).await.is_none_or(|message| message.status.term <= term) {
             return false;
         }
         let mut observed = self.observe();

@@ -1,7 +1,6 @@
 //! Cluster-wide memory control. The leader polls the members' memory reports, caps the store at what a quorum can hold,
 //! and transfers leadership if it runs short of memory itself.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use kv_client::protocol::decode_head;
@@ -22,7 +21,7 @@ const MAX_BYTES_PER_MICROSECOND: u64 = 500;
 const TRANSFER_BACKOFF: Duration = Duration::from_secs(5);
 
 impl Service {
-    pub(crate) async fn run_memory_control(&self) -> Infallible {
+    pub(crate) async fn run_memory_control(&self) -> ! {
         tokio::select! {
             biased;
             never = self.parts.memory.reclaim(&self.parts.node) => never,
@@ -30,10 +29,10 @@ impl Service {
         }
     }
 
-    async fn poll_members(&self) -> Infallible {
+    async fn poll_members(&self) -> ! {
         let (memory, id) = (&self.parts.memory, self.parts.local.node_id);
         if memory.limit().is_none() {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
         let mut reports = Reports::default();
         let mut next_transfer_at = Instant::now();

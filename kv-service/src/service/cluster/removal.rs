@@ -186,9 +186,7 @@ impl Detector {
         let members = observation.configuration.iter().flat_map(|members| members.members());
         for member in members.filter(|member| member.id != local.node_id).cloned() {
             let service = Arc::clone(&self.service);
-            queries.spawn(async move {
-                Some(service.member_report(member.id, &member.client_address).await?.status)
-            });
+            queries.spawn(async move { Some(service.query_member(member.id).await?.status) });
         }
         let query_at = |address: String| {
             let service = Arc::clone(&self.service);

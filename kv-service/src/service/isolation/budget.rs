@@ -17,9 +17,10 @@ use std::collections::BTreeMap;
 use std::ops::Index;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{sleep, timeout};
 
@@ -228,8 +229,7 @@ impl Budget {
     }
 
     fn accounts(&self) -> MutexGuard<'_, BTreeMap<u64, Weak<Account>>> {
-        // A panic never leaves the map invalid, so a poisoned lock is safe to use.
-        self.accounts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.accounts.lock()
     }
 }
 

@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
-use std::sync::{Mutex, PoisonError};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use raft_core::types::NodeId;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -96,16 +96,16 @@ impl Service {
     async fn is_electing(&self, voter: NodeId, last_able: &LastAble) -> bool {
         let message = match voter == self.parts.local.node_id {
             true => self.status_message().await,
-            false => self.query_member(voter).await.ok().flatten(),
+            false => self.query_member(voter).await,
         };
         let Some(message) = message else { return false };
-        let mut last_able = last_able.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_able = last_able.lock();
         let able_at = last_able.entry(voter).or_insert_with(Instant::now);
         if message.can_vote() {
             *able_at = Instant::now();
         }
         let max_vote_time = MAX_VOTE_TIMEOUTS * self.parts.election_timeout;
-        let status = message.report.status;
+        let status = message.status;
         able_at.elapsed() < max_vote_time
             && status.leader_id.is_none()
             && status.cluster_id == self.cluster_id().map(|id| id.to_string())

@@ -63,9 +63,9 @@ impl Service {
     /// Returns `None` if no other member answers.
     async fn survey(&self) -> Option<Survey> {
         let others = self.query_members().await;
-        let committed = others.iter().map(|other| other.report.status.log.commit_index).max()?;
+        let committed = others.iter().map(|other| other.status.log.commit_index).max()?;
         let is_full = |other: &StatusMessage| {
-            other.report.problems.iter().any(|problem| problem.code == ProblemKind::DiskStuck.code())
+            other.status.problems.iter().any(|problem| problem.code == ProblemKind::DiskStuck.code())
         };
         Some(Survey { committed: LogIndex(committed), are_all_disks_full: others.iter().all(is_full) })
     }

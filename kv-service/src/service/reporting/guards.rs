@@ -1,19 +1,15 @@
 //! Turns the results of the node's *guards* into messages for the status and the log. Guards are background checks for
 //! faults such as divergence, stalled writes, split brain and expiring certificates.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
-use std::time::SystemTime;
+use std::collections::BTreeMap;
 
-use humantime::format_rfc3339_seconds;
-use kv_client::escape::printable;
-use raft_net::tls::Expiry;
+use kv_client::internal::escape::printable;
 use raft_net::{ForeignCaller, RefusedCopy};
 use tokio::time::{Instant, sleep};
 
 use crate::limits::guards::{
-    CERTIFICATE_REMINDER_INTERVAL, CERTIFICATE_WARNING_TIME, FOREIGN_CALLER_TIMEOUT, GUARD_CHECK_INTERVAL,
-    GUARD_REMINDER_INTERVAL, REFUSED_COPY_TIMEOUT,
+    CERTIFICATE_REMINDER_INTERVAL, FOREIGN_CALLER_TIMEOUT, GUARD_CHECK_INTERVAL, GUARD_REMINDER_INTERVAL,
+    REFUSED_COPY_TIMEOUT,
 };
 use crate::node::data_dir::SmallFile;
 use crate::node::health::{Problem, ProblemKind};
@@ -42,19 +38,16 @@ impl Service {
         let mut problems: Vec<_> =
             checks.into_iter().filter_map(|(kind, text)| Some(kind.with_message(text?))).collect();
         problems.extend(self.refused_copies().iter().map(|text| ProblemKind::CopyRefused.with_message(text)));
-        problems.extend(
-            self.credential_warnings().iter().map(|text| ProblemKind::Credentials.with_message(text)),
-        );
         problems
     }
 
     /// Logs each problem when it appears, and again at intervals.
-    pub(crate) async fn log_guards(&self) -> Infallible {
+    pub(crate) async fn log_guards(&self) -> ! {
         let mut reminders = BTreeMap::new();
         loop {
             let now = Instant::now();
             reminders.retain(|_, due| *due > now);
-            for problem in self.guard_problems() {
+            for problem in self.guard_problems().into_iter().chain(self.credential_problems()) {
                 let interval = match problem.kind {
                     _ if reminders.contains_key(&problem) => continue,
                     // These are logged by the tasks that detect them.
@@ -72,23 +65,6 @@ impl Service {
             }
             sleep(GUARD_CHECK_INTERVAL).await;
         }
-    }
-
-    fn credential_warnings(&self) -> Vec<String> {
-        let mut warnings = self.expiring_certificates();
-        // Deduplicate, because the client and peer ports can use the same TLS files.
-        warnings.extend(self.parts.tls.iter().flat_map(|tls| tls.risks()).collect::<BTreeSet<_>>());
-        warnings.extend(self.locked_out_root());
-        warnings
-    }
-
-    fn locked_out_root(&self) -> Option<String> {
-        let text = "no client can log in as root at this node: no user with the root role has a password, and certificate \
-            authentication is off. Start the node with TLS, --client-ca and --client-cert-users (etcd's \
-            --trusted-ca-file and --client-cert-auth), and use a certificate with the common name root";
-        let is_locked_out =
-            !self.parts.config.has_certificate_users && self.access().needs_root_certificate();
-        is_locked_out.then(|| text.to_owned())
     }
 
     fn stall_message(&self) -> Option<String> {
@@ -148,32 +124,5 @@ impl Service {
             )
         };
         copies.into_iter().map(describe).collect()
-    }
-
-    /// The expiry times of all TLS certificates in use.
-    pub(in crate::service) fn certificates(&self) -> Vec<Expiry> {
-        let mut all = Vec::new();
-        for expiry in self.parts.tls.iter().flat_map(|tls| tls.expiries()) {
-            if !all.contains(&expiry) {
-                all.push(expiry);
-            }
-        }
-        all
-    }
-
-    fn expiring_certificates(&self) -> Vec<String> {
-        let now = SystemTime::now();
-        let describe = |Expiry { path, subject, at, .. }| {
-            format!(
-                "the certificate {subject:?} in {} {} at {}. New connections that depend on an expired \
-                 certificate fail, so renew it and replace the file. No restart is needed",
-                path.display(),
-                if at < now { "has expired" } else { "expires" },
-                format_rfc3339_seconds(at)
-            )
-        };
-        let soon =
-            self.certificates().into_iter().filter(|expiry| expiry.at < now + CERTIFICATE_WARNING_TIME);
-        soon.map(describe).collect()
     }
 }

@@ -1,12 +1,11 @@
 //! The node's lifecycle: one state that decides whether clients get keys from this node.
 //!
 //! Invariant (never back in time): a node is [`Lifecycle::Joining`] until it has applied every entry that was committed
-//! when it started. Those include all that it served before, so the revision of its etcd API reads never falls.
+//! when it started. Those include all that it served before, so the revision of its reads never falls.
 //!
 //! A running node that loses its leader stays [`Lifecycle::Serving`], because its local reads and open watches go on.
 
-use std::convert::Infallible;
-
+use kv_client::protocol::{Reason, Refusal};
 use tokio::time::sleep;
 
 use crate::limits::FAILED_STEP_BACKOFF;
@@ -29,7 +28,7 @@ pub(crate) enum Lifecycle {
 }
 
 impl Condition {
-    pub(crate) const fn lifecycle(&self) -> Lifecycle {
+    pub(crate) fn lifecycle(&self) -> Lifecycle {
         if self.has_diverged {
             Lifecycle::Diverged
         } else if self.lacks_memory {
@@ -58,6 +57,15 @@ impl Service {
         self.health().current().lifecycle()
     }
 
+    /// Refuses local reads until the node has caught up. Clients retry the refusal within their deadline, at any member.
+    pub(in crate::service) fn check_caught_up(&self) -> Result<(), Refusal> {
+        if self.health().current().has_caught_up {
+            return Ok(());
+        }
+        let reason = self.unreadable_reason(self.parts.node.applied_index());
+        Err(Refusal::NotApplied(reason.unwrap_or(Reason::NothingApplied)))
+    }
+
     /// Returns when the node next leaves [`Lifecycle::Serving`].
     pub(crate) async fn stops_serving(&self) {
         self.health().wait_for(|now| now.lifecycle() == Lifecycle::Serving).await;
@@ -70,7 +78,7 @@ impl Service {
         tokio::select! {
             biased;
             _ = async { tokio::join!(self.track_member_list(), self.catch_up_once(), self.track_full_disk()) } => {}
-            never = self.track_memory() => match never {},
+            never = self.track_memory() => never,
         }
     }
 
@@ -95,7 +103,7 @@ impl Service {
         }
     }
 
-    async fn track_memory(&self) -> Infallible {
+    async fn track_memory(&self) -> ! {
         loop {
             let lacks_memory = self.parts.memory.is_too_small();
             self.health().update(|condition| condition.lacks_memory = lacks_memory);

@@ -58,13 +58,15 @@ impl Kind {
             | Body::ChangeMembers { .. }
             | Body::MoveLeader { .. }
             | Body::ChangeAccess(_)
+            | Body::ChangePassword { .. }
+            | Body::RoleUsage
             | Body::Access => Self::Admin,
         }
     }
 }
 
 /// The label values for refusal reasons.
-const REASONS: [&str; 9] = [
+const REASONS: [&str; 10] = [
     "not_leader",
     "no_leader",
     "busy",
@@ -74,6 +76,7 @@ const REASONS: [&str; 9] = [
     "compacted",
     "invalid",
     "access",
+    "role_limit",
 ];
 
 /// Request metrics since startup.
@@ -130,6 +133,7 @@ const fn reason_index(refusal: &Refusal) -> usize {
         Refusal::NoRoom => 5,
         Refusal::Compacted { .. } => 6,
         Refusal::Access(_) => 8,
+        Refusal::RoleFull { .. } | Refusal::RoleTooFast { .. } => 9,
         // All other refusals get the label "invalid".
         _ => 7,
     }

@@ -6,7 +6,7 @@ use crate::node::health::{Problem, ProblemKind};
 use crate::node::remedies::{AWAIT_SNAPSHOT, RemedyTexts};
 use crate::service::Service;
 
-/// Released binaries use this prefix for the status note of a node that can never vote again.
+/// The start of the problem of a node that can never vote again.
 pub(in crate::service) const LOST_LOG_TAIL: &str = "the end of its log is lost";
 
 impl Service {
@@ -16,6 +16,17 @@ impl Service {
         raft: &raft_core::Status,
         is_loading: bool,
     ) -> Vec<NodeProblem> {
+        let all = self.node_problems(raft, is_loading).chain(self.credential_problems());
+        all.map(to_node_problem).collect()
+    }
+
+    /// The problems that are errors. Those of credentials never are, and finding them means checking signatures.
+    pub(in crate::service) fn errors(&self, raft: &raft_core::Status, is_loading: bool) -> Vec<NodeProblem> {
+        let problems = self.node_problems(raft, is_loading).map(to_node_problem);
+        problems.filter(|problem| problem.severity == Severity::Error).collect()
+    }
+
+    fn node_problems(&self, raft: &raft_core::Status, is_loading: bool) -> impl Iterator<Item = Problem> {
         let membership = self
             .parts
             .unavailable_reason
@@ -26,7 +37,7 @@ impl Service {
         let loading =
             is_loading.then(|| ProblemKind::LoadingSnapshot.with_message("a snapshot is being loaded"));
         let first = membership.or(storage).or(loading);
-        first.into_iter().chain(self.guard_problems()).map(to_node_problem).collect()
+        first.into_iter().chain(self.guard_problems())
     }
 }
 
@@ -46,7 +57,8 @@ const fn classify(kind: ProblemKind) -> (Severity, &'static str) {
         | ProblemKind::NoLeader
         | ProblemKind::SnapshotFails
         | ProblemKind::ClusterStuck
-        | ProblemKind::CommandTooNew => (Error, "find-the-cause-of-a-problem"),
+        | ProblemKind::CommandTooNew
+        | ProblemKind::TaskPanicked => (Error, "find-the-cause-of-a-problem"),
         ProblemKind::CorruptStorage => (Error, "a-data-folder-is-damaged"),
         ProblemKind::DiskStuck | ProblemKind::WritesStalled => (Error, "a-disk-hangs-or-fails"),
         ProblemKind::Diverged => (Error, "members-have-different-data"),
@@ -106,12 +118,5 @@ mod tests {
         assert!(problem_message(&status).unwrap().starts_with("entry 7 of its log"));
         status.may_vote = false;
         assert!(problem_message(&status).unwrap().contains("kvctl member replace"));
-    }
-
-    #[test]
-    fn note_prefixes_match_released_binaries() {
-        assert_eq!(kv_client::protocol::BACKUP_NOTE, "the backup to");
-        assert_eq!(kv_client::protocol::WARNING_NOTE, "warning: ");
-        assert_eq!(super::LOST_LOG_TAIL, "the end of its log is lost");
     }
 }

@@ -1,6 +1,7 @@
 //! Builds the node's status report for clients, other members, `/metrics` and `/ui`.
 
 mod size;
+mod summary;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,8 +10,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use kv_client::protocol::{
-    Answer, DiskStatus, Durations, LogStatus, MemberRole, MemberStatus, NodeReport, NodeStatus, Reason,
-    Refusal, Role, StateHash, StoreStatus, times,
+    Answer, DiskStatus, Durations, LogStatus, MemberRole, MemberStatus, NodeStatus, Reason, Refusal, Role,
+    StateHash, StoreStatus, times,
 };
 use raft_core::configuration::{self, Configuration, Member};
 use raft_core::metrics::Histogram;
@@ -31,12 +32,12 @@ use crate::service::reporting::metrics::{Page, Usage};
 use crate::store::{Checkpoint, Store};
 use crate::tasks::retention::live_bytes;
 
-/// The wire format of the status: the public `NodeReport`, plus fields that only other nodes read.
+/// The wire format of the status: the public `NodeStatus`, plus fields that only other nodes read.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct StatusMessage {
     #[serde(flatten)]
-    pub(crate) report: NodeReport,
-    /// `None` if the sender runs release 0.1.3 or older.
+    pub(crate) status: NodeStatus,
+    /// `None` if the status came through the client library.
     pub(crate) fitness: Option<Fitness>,
     /// The oldest revision that a watch on the node has yet to read. Releases before 0.1.8 omit it.
     pub(crate) watched_from: Option<u64>,
@@ -55,13 +56,13 @@ pub(crate) struct Fitness {
 
 impl StatusMessage {
     pub(in crate::service) fn id(&self) -> Option<NodeId> {
-        parse_id(&self.report.status.node_id)
+        parse_id(&self.status.node_id)
     }
 
     pub(crate) fn can_vote(&self) -> bool {
         match &self.fitness {
             Some(fitness) => fitness.can_vote,
-            None => !self.report.status.notes().any(|note| note.starts_with(LOST_LOG_TAIL)),
+            None => !self.status.problems.iter().any(|problem| problem.message.starts_with(LOST_LOG_TAIL)),
         }
     }
 }
@@ -84,10 +85,17 @@ impl Service {
     /// Returns the metrics of the node, or `None` if the node has stopped.
     pub(crate) async fn metrics(&self, etcd_version: &'static str, is_open_metrics: bool) -> Option<String> {
         let (peers, links) = (self.parts.forwarder.peers.all(), self.parts.forwarder.calls.peers());
-        let NodeReport { status, problems, .. } = self.status_message().await?.report;
+        let status = self.status_message().await?.status;
+        let problems = status.problems.clone();
         let count =
             |kind: ProblemKind| problems.iter().filter(|problem| problem.code == kind.code()).count() as u64;
+        let access = self.access();
+        let roles = match access.limits().is_empty() {
+            true => Vec::new(),
+            false => self.role_usage(|role| access.limits().contains_key(role)).await,
+        };
         let page = Page {
+            roles,
             etcd_version,
             connected: peers.iter().map(|(id, _)| *id).filter(|id| links.is_connected(*id)).collect(),
             activity: Arc::clone(&self.parts.shared.activity),
@@ -103,6 +111,12 @@ impl Service {
             traffic: Arc::clone(&self.parts.traffic),
             peers,
             certificate_expiry: self.certificates().iter().map(|expiry| expiry.at).min(),
+            expiring_clients: self.expiring_clients(),
+            refused_files: self
+                .refused_files()
+                .into_iter()
+                .map(|file| file.path.display().to_string())
+                .collect(),
             refused_copies: count(ProblemKind::CopyRefused),
             has_recovered_learner: count(ProblemKind::RecoveredLearner) > 0,
             is_stalled: self.is_stalled().await,
@@ -115,19 +129,18 @@ impl Service {
 
     /// Returns each member's status in member order, with `None` for members that do not respond in time. Returns `None`
     /// if this node has stopped.
-    async fn member_reports(self: &Arc<Self>) -> Option<Vec<Option<NodeReport>>> {
-        let report = self.status_message().await?.report;
-        let local_status = &report.status;
+    async fn member_statuses(self: &Arc<Self>) -> Option<Vec<Option<NodeStatus>>> {
+        let local_status = self.status_message().await?.status;
         let mut queries = JoinSet::new();
         let mut statuses = vec![None; local_status.members.len()];
         for (index, member) in local_status.members.iter().enumerate() {
             if member.node_id == local_status.node_id {
-                statuses[index] = Some(report.clone());
+                statuses[index] = Some(local_status.clone());
             } else {
                 let (service, member) = (Arc::clone(self), member.clone());
                 queries.spawn(async move {
                     let id = parse_id(&member.node_id)?;
-                    Some((index, service.member_report(id, &member.client_address).await))
+                    Some((index, service.query_member(id).await.map(|message| message.status)))
                 });
             }
         }
@@ -138,21 +151,20 @@ impl Service {
         }
         // If this node is not a member, its status comes last in the list.
         if !local_status.members.iter().any(|member| member.node_id == local_status.node_id) {
-            statuses.push(Some(report));
+            statuses.push(Some(local_status));
         }
         Some(statuses)
     }
 
     /// Returns the status of all members as JSON for the `/ui` page.
     pub(crate) async fn cluster_json(self: &Arc<Self>) -> Option<Value> {
-        let statuses = self.member_reports().await?;
+        let statuses = self.member_statuses().await?;
         let id = self.parts.local.node_id.to_string();
-        let local_status =
-            statuses.iter().flatten().find(|report| report.status.node_id == id)?.status.clone();
+        let local_status = statuses.iter().flatten().find(|status| status.node_id == id)?.clone();
         let name_and_address = |index: usize| {
             local_status.members.get(index).map(|member| (&member.name, &member.client_address))
         };
-        let member = |(index, status): (usize, Option<NodeReport>)| {
+        let member = |(index, status): (usize, Option<NodeStatus>)| {
             let (name, address) =
                 name_and_address(index).unwrap_or((&local_status.name, &local_status.client_address));
             json!({ "name": name, "client_address": address, "status": status })
@@ -178,6 +190,7 @@ impl Service {
         let (lacks_room, quota) = (self.is_cluster_out_of_space(), self.parts.shared.quota.bytes());
         let store = StoreStatus { lacks_room, quota, watches: self.parts.shared.watches.count(), ..store };
         let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let notes: Vec<_> = problems.iter().map(ToString::to_string).collect();
         let status = NodeStatus {
             store,
             disk: disk_status(&self.parts.dir),
@@ -185,11 +198,12 @@ impl Service {
             clock_ms: u64::try_from(unix_time.as_millis()).unwrap_or(u64::MAX),
             durations: self.durations(),
             shared_settings: self.parts.shared_settings.clone(),
+            note: (!notes.is_empty()).then(|| notes.join("\n")),
+            problems,
+            plaintext_urls: self.plaintext_urls(),
             ..self.node_status(&status, &observation)
         };
-        let mut report = NodeReport::new(status, problems);
-        report.plaintext_urls = self.plaintext_urls();
-        Some(StatusMessage { report, fitness, watched_from })
+        Some(StatusMessage { status, fitness, watched_from })
     }
 
     fn plaintext_urls(&self) -> Vec<String> {

@@ -9,7 +9,9 @@
 //! forwarded requests, so the cluster total includes each request once, attributed to its real client.
 
 mod counts;
+mod denials;
 mod keys;
+mod line_limit;
 mod meter;
 mod prefix;
 mod ranking;
@@ -21,7 +23,8 @@ mod stored;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_client::protocol::{Answer, BadRequest, Refusal, decode_head, encode_head};
+use kv_client::command::RoleUsage;
+use kv_client::protocol::{Answer, decode_head, encode_head};
 use raft_core::types::NodeId;
 use serde_json::Value;
 use tokio::task::JoinSet;
@@ -31,13 +34,12 @@ pub(in crate::service) use counts::Load;
 use counts::NodeCounts;
 pub(in crate::service) use keys::RequestKeys;
 pub(crate) use meter::{Meter, WatchGuard};
-use report::MissingReason;
 pub(in crate::service) use slow::SlowLog;
 pub(crate) use slow::{Stage, Trace};
 pub(in crate::service) use stored::LastScan;
 
+use crate::limits::STORE_STATUS_TIMEOUT;
 use crate::limits::top::{PEER_COUNTS_TIMEOUT, SCAN_TIMEOUT};
-use crate::node::calls::CallError;
 use crate::service::peers::{PeerRequest, decode_response};
 use crate::service::{Client, Request, Service, ServiceResponse, Work};
 
@@ -62,14 +64,22 @@ impl Service {
                 queries.spawn(async move { (name, service.fetch_counts(id).await) });
             }
         }
-        let mut nodes = vec![(local.name.clone(), Ok(self.load.counts()))];
+        let mut nodes = vec![(local.name.clone(), Some(self.load.counts()))];
         let stored = timeout(SCAN_TIMEOUT, self.scan_prefixes(client)).await.ok().flatten();
         while let Some(joined) = queries.join_next().await {
             nodes.extend(joined);
         }
         nodes.sort_by(|left, right| left.0.cmp(&right.0));
         let _permit = self.permit(client, Work::Read).await;
-        report::create(&nodes, stored.as_deref(), &self.access(), rows)
+        let mut report = report::create(&nodes, stored.as_deref(), &self.access(), rows);
+        report["roles"] = report::role_rows(self.role_usage(|_| true).await, rows).into();
+        report
+    }
+
+    /// The usage of the wanted roles in this node's state. Empty if the node cannot read its store now.
+    pub(super) async fn role_usage(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<RoleUsage> {
+        let store = timeout(STORE_STATUS_TIMEOUT, self.clone_store()).await;
+        store.ok().and_then(Result::ok).map(|store| store.role_usage(is_wanted)).unwrap_or_default()
     }
 
     /// Returns this node's load counters to another member.
@@ -79,49 +89,11 @@ impl Service {
         self.response(Ok(Answer::Status), encode_head(&self.load.counts()).into())
     }
 
-    async fn fetch_counts(&self, member: NodeId) -> Result<NodeCounts, MissingReason> {
+    async fn fetch_counts(&self, member: NodeId) -> Option<NodeCounts> {
         let (calls, request) = (&self.parts.forwarder.calls, PeerRequest::Counts.encode(Bytes::new()));
         let response = calls.call(member, self.cluster_id(), request, sleep(PEER_COUNTS_TIMEOUT)).await;
-        decode_counts(response.map(|response| decode_response(response.message)))
-    }
-}
-
-fn decode_counts(response: Result<Option<ServiceResponse>, CallError>) -> Result<NodeCounts, MissingReason> {
-    match response {
-        Ok(Some(ServiceResponse { result: Ok(_), data, .. })) => {
-            decode_head(&data).map_err(|_| MissingReason::NoResponse)
-        }
-        Ok(Some(ServiceResponse {
-            result: Err(Refusal::BadRequest(BadRequest::Undecodable { .. })),
-            ..
-        }))
-        | Err(CallError::OldPeer) => Err(MissingReason::OldRelease),
-        _ => Err(MissingReason::NoResponse),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use kv_client::protocol::ProtocolRange;
-
-    use super::*;
-
-    #[test]
-    fn a_member_that_does_not_know_the_request_has_an_old_release() {
-        let refused = |refusal| {
-            Ok(Some(ServiceResponse {
-                revision: 0,
-                term: 0,
-                index: 0,
-                result: Err(refusal),
-                data: Bytes::new(),
-            }))
-        };
-        let unknown = Refusal::BadRequest(BadRequest::Undecodable { protocol: ProtocolRange::OURS });
-        assert_eq!(decode_counts(refused(unknown)), Err(MissingReason::OldRelease));
-        assert_eq!(decode_counts(Err(CallError::OldPeer)), Err(MissingReason::OldRelease));
-        assert_eq!(decode_counts(refused(Refusal::Busy)), Err(MissingReason::NoResponse));
-        assert_eq!(decode_counts(Err(CallError::NotSent)), Err(MissingReason::NoResponse));
-        assert_eq!(encode_head(&PeerRequest::Counts), [6]);
+        let response = decode_response(response.ok()?.message)?;
+        response.result.ok()?;
+        decode_head(&response.data).ok()
     }
 }

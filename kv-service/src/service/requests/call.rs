@@ -1,11 +1,12 @@
 //! Executes a request and returns its response as a future, for the etcd API and for the node's own requests.
 
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::Poll;
 
 use futures_util::future::BoxFuture;
 use kv_client::protocol::{Reason, Refusal};
+use parking_lot::{Mutex, MutexGuard};
 use raft_core::node::Submitted;
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
@@ -30,8 +31,7 @@ struct State {
 
 impl Call {
     fn state(&self) -> MutexGuard<'_, State> {
-        // A panic never leaves the state invalid, so a poisoned lock is safe to use.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -7,8 +7,6 @@
 //! Invariant (own writes): the follower delays its response until it has applied the write locally, or until the
 //! request is about to time out. So the client normally sees its own write on this node, even with a serializable read.
 
-mod legacy_leader;
-
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -19,8 +17,6 @@ use raft_core::RoleName;
 use raft_core::node::Observation;
 use raft_core::types::{LogIndex, Term};
 use tokio::time::{Instant, timeout_at};
-
-pub(in crate::service) use legacy_leader::OldLeader;
 
 use super::writes::{Identity, allows_tags};
 use crate::node::calls::forward::{Forwarded, Repeat};
@@ -39,8 +35,6 @@ pub(in crate::service) enum Route {
     Answered(ServiceResponse),
     /// This node has become the leader.
     Local,
-    /// The leader runs a release that supports only peer protocol 1.
-    OldLeader,
 }
 
 /// Why writes sent to this node cannot complete.
@@ -81,13 +75,6 @@ impl Service {
             };
             let response = match route {
                 Route::Answered(response) => response,
-                Route::OldLeader => {
-                    let user = request.context.caller.user;
-                    let response =
-                        service.forward_to_old_leader(user, &request.body, &request.command, deadline);
-                    let Some(response) = reply.wait(Box::pin(response)).await else { return };
-                    response
-                }
                 Route::Local => {
                     reply.release_admission();
                     return service.admit_request(request, reply).await;
@@ -189,8 +176,7 @@ impl Service {
         };
         match response.result {
             Ok(_) if matches!(decode_head(&response.data), Ok(true)) => Err(WriteCheckError::Stalled),
-            // An older leader rejects this request as unknown, which proves that it is reachable.
-            Ok(_) | Err(Refusal::BadRequest(_)) => Ok(()),
+            Ok(_) => Ok(()),
             Err(refusal) => Err(WriteCheckError::Unreachable(refusal)),
         }
     }
@@ -219,7 +205,6 @@ impl Service {
         Route::Answered(match forwarded {
             Forwarded::Done(answer, _) => decode_response(answer).unwrap_or_else(unknown),
             Forwarded::BecameLeader => return Route::Local,
-            Forwarded::LeaderTooOld => return Route::OldLeader,
             Forwarded::NotApplied => self.refused(Refusal::NotApplied(self.interruption(deadline))),
             Forwarded::Unknown => unknown(),
         })

@@ -3,20 +3,21 @@
 //! The service rejects unauthenticated requests early. Key permissions are checked by the store, because only the store
 //! knows the users and roles at each log entry.
 
+mod management;
 mod password;
 mod queue;
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use kv_client::command::{
     AccessChange, AccessError, Command, MAX_PASSWORD_BYTES, Outcome, PasswordHash, Secret, UserId,
 };
 use kv_client::protocol::{Answer, Body, Credentials, Reason, Refusal, encode_head};
+use parking_lot::Mutex;
 use raft_core::error::ReadError;
 use ring::hmac;
-use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::limits::{
@@ -24,11 +25,9 @@ use crate::limits::{
     LOGIN_WARNING_INTERVAL, MAX_CACHED_LOGINS,
 };
 use crate::node::poller::Poller;
-use crate::service::reply::Reply;
-use crate::service::{Caller, Service, Work};
-use crate::store::token::{token, user_of};
-use crate::store::{Access, SharedAccess, VERSION_3};
-use crate::tasks::workers::spawn;
+use crate::service::{Service, Shared};
+use crate::store::token::user_of;
+use crate::store::{Access, VERSION_3};
 use password::{ExpectedHash, hash, lookup_hash, verify};
 use queue::{Client, Queue};
 
@@ -70,7 +69,7 @@ impl Failures {
 /// user a new id, so old cache entries no longer match.
 type Login = (UserId, [u8; 32]);
 
-/// A bounded set of logins. A panic never leaves the set invalid, so a poisoned lock is safe to use.
+/// A bounded set of logins.
 #[derive(Clone, Debug, Default)]
 struct LoginCache(Arc<Mutex<HashSet<Login>>>);
 
@@ -106,17 +105,15 @@ impl Service {
     }
 
     /// Takes a snapshot whenever users or roles change, because after a restart an older release enforces the
-    /// permissions in its snapshot until it finds a leader. Also proposes a restored cluster's token-signing secret.
+    /// permissions in its snapshot until it finds a leader. Also completes the users of a new or restored cluster.
     /// Returns when the node stops.
     pub(crate) async fn snapshot_on_access_changes(&self) {
         let (node, mut was_enabled) = (&self.parts.node, self.access().is_enabled());
         let mut poller = Poller::new(node);
         loop {
             poller.wait(ACCESS_CHECK_INTERVAL, self.access().awaits_secret()).await;
+            self.propose_missing_changes().await;
             let access = self.access();
-            if access.awaits_secret() {
-                self.propose_secret().await;
-            }
             was_enabled |= access.is_enabled();
             if was_enabled {
                 let Some(status) = node.status().await else { return };
@@ -128,20 +125,27 @@ impl Service {
         }
     }
 
-    /// On the leader, proposes a token-signing secret for a restored cluster.
-    async fn propose_secret(&self) {
-        let (Ok(term), clock) = (self.leader_term(), &self.parts.shared.clock) else { return };
-        // The clock is anchored once this node has applied all entries of earlier terms, including any secret that an
-        // earlier leader set.
-        if clock.is_anchored(term) && self.access().awaits_secret() {
-            let command = Command::ChangeAccess {
-                secret: Box::new(rand::random()),
-                change: Box::new(AccessChange::Enable),
-            };
-            if let Err(error) = clock.propose(&self.parts.node, term, &command).await {
-                tracing::debug!(%error, "cannot set the token-signing secret yet; retrying");
+    /// On the leader, proposes the initial `root` of a new cluster, or the token-signing secret of a restored one.
+    async fn propose_missing_changes(&self) {
+        let Shared { access, clock, .. } = &self.parts.shared;
+        // The clock is anchored once this node has applied all entries of earlier terms, including any change that an
+        // earlier leader made.
+        while let Ok(term) = self.leader_term()
+            && clock.is_anchored(term)
+            && let Some(change) = access.missing_change()
+        {
+            let command =
+                Command::ChangeAccess { secret: Box::new(rand::random()), change: Box::new(change) };
+            match clock.propose(&self.parts.node, term, &command).await {
+                Ok(applied) if applied.reply.outcome == Outcome::Done => {}
+                failed => return tracing::debug!(?failed, "cannot enable authentication yet; retrying"),
             }
         }
+    }
+
+    /// Why nobody can log in at a node that has no users yet.
+    pub(crate) fn login_obstacle(&self) -> Option<String> {
+        self.parts.unavailable_reason.borrow().clone().filter(|_| self.access().awaits_secret())
     }
 
     /// Waits until a restored or migrated cluster has its token-signing secret.
@@ -269,60 +273,6 @@ impl Service {
         }
     }
 
-    /// Changes the users and roles. Calculates the hash of a password first, because the log must
-    /// not contain the password itself.
-    pub(in crate::service) fn change_access(
-        self: &Arc<Self>,
-        change: AccessChange,
-        user: UserId,
-        reply: Reply,
-    ) {
-        let service = Arc::clone(self);
-        spawn(async move {
-            let supports_bcrypt = service.cluster_version() >= Some(VERSION_3);
-            let bcrypt_cost = service.parts.config.bcrypt_cost.filter(|_| supports_bcrypt);
-            let hashing = Box::pin(service.logins.hash_password(change, bcrypt_cost));
-            let Some(hashed) = reply.wait(hashing).await else { return };
-            let Some(change) = hashed else {
-                return reply.send(service.refused(Refusal::Busy));
-            };
-            let command =
-                Command::ChangeAccess { secret: Box::new(rand::random()), change: Box::new(change) };
-            let mut body = Vec::new();
-            command.encode(&mut body).expect("names and keys are within their limits");
-            service
-                .write(
-                    crate::service::Identity::None,
-                    Caller { user, ..Caller::default() },
-                    body.into(),
-                    crate::service::Share::none(),
-                    reply,
-                )
-                .await;
-        });
-    }
-
-    /// Responds with the users and roles that `user` may see.
-    pub(in crate::service) fn show_access(self: &Arc<Self>, user: UserId, reply: Reply) {
-        let service = Arc::clone(self);
-        self.workers().spawn(async move {
-            let response = async {
-                if let Err(refusal) = service.catch_up().await {
-                    return service.refused(refusal);
-                }
-                let _permit = service.permit(reply.client(), Work::Read).await;
-                // Yield while holding the permit. Otherwise no other request would ever have to wait for the permit, so
-                // it would limit nothing.
-                yield_now().await;
-                match service.access().list(user) {
-                    Ok(list) => service.response(Ok(Answer::Access), encode_head(&list).into()),
-                    Err(error) => service.refused(Refusal::Access(error)),
-                }
-            };
-            reply.send_when_ready(response).await;
-        });
-    }
-
     /// Converts the outcome of a command to a response, or to a refusal if it is an RBAC error.
     pub(in crate::service) const fn access_refusal(outcome: Outcome) -> Result<Answer, Refusal> {
         match outcome {
@@ -371,7 +321,7 @@ impl Logins {
     }
 
     fn lock_for(&self, login: Login) -> Arc<tokio::sync::Mutex<()>> {
-        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = self.running.lock();
         running.retain(|_, lock| lock.strong_count() > 0);
         if let Some(lock) = running.get(&login).and_then(Weak::upgrade) {
             return lock;
@@ -424,7 +374,7 @@ impl Logins {
     }
 
     fn report_failure(&self, access: &Access, credentials: &Credentials, source: Option<IpAddr>) {
-        let due = self.failures.lock().unwrap_or_else(PoisonError::into_inner).add(Instant::now());
+        let due = self.failures.lock().add(Instant::now());
         let Some(failures) = due else { return };
         let user = match credentials {
             Credentials::Password { user, .. } if access.find(user).is_some() => user,
@@ -444,22 +394,16 @@ impl Logins {
 
 impl LoginCache {
     fn contains(&self, login: &Login) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).contains(login)
+        self.0.lock().contains(login)
     }
 
     fn insert(&self, login: Login) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         if known.len() >= MAX_CACHED_LOGINS {
             known.clear();
         }
         known.insert(login);
     }
-}
-
-/// The credentials for connecting to the client port of a node that runs an older release, or `None` if the cluster never
-/// had users.
-pub(in crate::service) fn cluster_credentials(access: &SharedAccess) -> Option<Credentials> {
-    token(&access.get(), UserId::CLUSTER).map(Credentials::Token)
 }
 
 #[cfg(test)]

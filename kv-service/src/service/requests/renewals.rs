@@ -10,11 +10,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kv_client::command::{AccessError, Command, Outcome, UserId};
-use kv_client::protocol::{Answer, Body, Reason, Refusal, decode_head, encode_head};
+use kv_client::protocol::{Answer, Reason, Refusal, decode_head, encode_head};
 use raft_core::block::Block;
 use raft_core::node::Consistency;
 use serde::{Deserialize, Serialize};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::forward::Route;
@@ -74,7 +73,6 @@ impl Service {
             let ServiceResponse { revision, term, result, data, .. } = match route {
                 Route::Answered(response) => response,
                 Route::Local => self.serve_renewals(leases, user, deadline).await,
-                Route::OldLeader => self.renew_at_old_leader(leases, user, deadline).await,
             };
             match result {
                 Err(refusal)
@@ -126,11 +124,7 @@ impl Service {
         user: UserId,
         deadline: Instant,
     ) -> ServiceResponse {
-        self.encode_renewals(self.renew_locally(leases, user, deadline).await)
-    }
-
-    fn encode_renewals(&self, results: Result<Vec<Renewed>, Refusal>) -> ServiceResponse {
-        match results {
+        match self.renew_locally(leases, user, deadline).await {
             Ok(results) => self.response(Ok(Answer::Leases), encode_head(&results).into()),
             Err(refusal) => self.refused(refusal),
         }
@@ -212,34 +206,5 @@ impl Service {
             sleep(RENEWAL_BACKOFF).await;
         }
         Ok(pending)
-    }
-
-    /// Sends one request per lease, concurrently, because the leader's release does not support batches.
-    async fn renew_at_old_leader(
-        self: &Arc<Self>,
-        leases: &[u64],
-        user: UserId,
-        deadline: Instant,
-    ) -> ServiceResponse {
-        let renew = |(index, &lease): (usize, &u64)| {
-            let service = Arc::clone(self);
-            async move {
-                (
-                    index,
-                    service
-                        .forward_to_old_leader(user, &Body::RenewLease { lease }, &Bytes::new(), deadline)
-                        .await,
-                )
-            }
-        };
-        let mut responses = leases.iter().enumerate().map(renew).collect::<JoinSet<_>>().join_all().await;
-        responses.sort_by_key(|(index, _)| *index);
-        let result = |(_, response): (_, ServiceResponse)| match response.result {
-            Ok(Answer::LeaseRenewed { ttl_ms }) => Ok(Renewed::Done { ttl_ms }),
-            Ok(_) => Ok(Renewed::Unknown),
-            Err(Refusal::Access(error)) => Ok(Renewed::Denied(error)),
-            Err(refusal) => Err(refusal),
-        };
-        self.encode_renewals(responses.into_iter().map(result).collect())
     }
 }

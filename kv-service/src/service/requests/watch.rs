@@ -1,7 +1,7 @@
 //! Serves watches by long polling: each request waits for matching changes, and returns the position to resume from.
 
 use std::pin::pin;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kv_client::command::{AccessError, UserId};
@@ -10,7 +10,8 @@ use raft_core::error::ReadError;
 use raft_core::node::Consistency;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::limits::{MAX_WATCH_BACKOFF, MAX_WATCH_POLL_TIMEOUT, MIN_WATCH_BACKOFF, WATCH_POLL_COST_BYTES};
+use crate::limits::WATCH_POLL_COST_BYTES;
+use crate::limits::watches::{MAX_WATCH_BACKOFF, MAX_WATCH_POLL_TIMEOUT, MIN_WATCH_BACKOFF};
 use crate::service::isolation::budget::{Share, Use};
 use crate::service::isolation::fairness::Work;
 use crate::service::reply::{Reply, ServiceResponse};
@@ -60,7 +61,7 @@ impl Service {
             let max_wait = deadline.saturating_duration_since(now).min(MAX_WATCH_POLL_TIMEOUT);
             // Add jitter to the timeout. Otherwise, watches that start together would keep timing out together, and each
             // burst of responses would delay all other requests.
-            let percent = 50 + service.rng.lock().unwrap_or_else(PoisonError::into_inner).below(41);
+            let percent = 50 + service.rng.lock().below(41);
             let until = now + max_wait * percent as u32 / 100;
             let mut stopping = service.parts.stopping.clone();
             // On shutdown, refuse the request so that the client resumes the watch on another node.
@@ -81,7 +82,7 @@ impl Service {
     }
 
     /// Calls `read` with a `Feed`, a view of the changes that this node has applied. The notifier, which wakes waiting
-    /// watches, is paused during the call. Must be called on a worker thread.
+    /// watches, is paused during the call. `read` runs on the caller's thread.
     ///
     /// # Errors
     /// Fails if clients may not currently read this node's state.

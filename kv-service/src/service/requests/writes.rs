@@ -13,7 +13,7 @@ use kv_client::protocol::{Body, Reason, Refusal};
 use raft_core::RoleName;
 use raft_core::driver::Applied;
 use raft_core::error::ProposeError;
-use raft_core::node::{self, ExtraParts, Observation, Submitted};
+use raft_core::node::{self, Hooks, Observation, Submitted};
 use raft_core::types::Term;
 use tokio::time::Instant;
 
@@ -37,10 +37,10 @@ pub(in crate::service) enum Identity {
 }
 
 /// Makes a node report its applied entries and their replies to `tags`.
-pub(crate) fn tag_observers(tags: &Arc<Tags<store::Applied>>) -> ExtraParts<Store> {
+pub(crate) fn tag_observers(tags: &Arc<Tags<store::Applied>>) -> Hooks<Store> {
     let for_blocks = Arc::clone(tags);
     let for_replies = Arc::clone(tags);
-    let mut parts = ExtraParts::default();
+    let mut parts = Hooks::default();
     parts.applied = Some(Arc::new(move |block| for_blocks.observe(&block, store::tag_of)));
     parts.unclaimed = Some(Arc::new(move |reply| drop(for_replies.offer(reply))));
     parts

@@ -3,17 +3,18 @@
 //! lease renewal handler.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kv_client::command::Command;
+use parking_lot::Mutex;
 use raft_core::testing::cluster::{Command as Drawn, Request, Service, View};
 use raft_core::testing::dice::Dice;
 use raft_core::time::Time;
 use raft_core::types::{LogIndex, Term};
 
+use super::commands;
 use super::oracle::Oracle;
-use super::{commands, lock};
 use crate::store::Store;
 use crate::tasks::clock::ClusterTime;
 use crate::tasks::lease_expiry::{ExpiryTracker, Renewal};
@@ -63,7 +64,7 @@ enum Stage {
 
 impl Server {
     pub(super) fn new(store: Arc<Mutex<Store>>, oracle: Arc<Mutex<Oracle>>, max_step: Duration) -> Self {
-        let process = lock(&oracle).next_process();
+        let process = oracle.lock().next_process();
         Self {
             store,
             oracle,
@@ -125,7 +126,7 @@ impl Server {
                 Renewal::Done { .. } => {
                     let is_same = store.lease(lease).is_some_and(|lease| lease.granted == granted);
                     return if is_same {
-                        lock(&self.oracle).record_renewal(granted, requested_at)
+                        self.oracle.lock().record_renewal(granted, requested_at)
                     } else {
                         Ok(())
                     };
@@ -146,7 +147,7 @@ impl Server {
     /// Starts a renewal if one is due, and requests a read for each renewal that has finished waiting.
     fn read_leases(&mut self, view: View, requests: &mut Vec<Request>) {
         if view.leads
-            && let Some((lease, granted)) = lock(&self.oracle).next_renewal()
+            && let Some((lease, granted)) = self.oracle.lock().next_renewal()
         {
             self.last_request += 1;
             let (requested_at, term, stage) = (view.true_time, view.term, Stage::Waiting(view.now));
@@ -173,9 +174,9 @@ impl Service for Server {
         completed: Vec<(u64, bool)>,
         requests: &mut Vec<Request>,
     ) -> Result<(), String> {
-        lock(&self.oracle).advance(view.true_time)?;
+        self.oracle.lock().advance(view.true_time)?;
         let shared = Arc::clone(&self.store);
-        let store = &*lock(&shared);
+        let store = &*shared.lock();
         for (number, successful) in completed {
             match number {
                 READ_TIME => {
@@ -193,7 +194,7 @@ impl Service for Server {
         self.tick_clock(view, requests);
         self.expire_leases(view, store, requests);
         self.read_leases(view, requests);
-        let oracle = &mut *lock(&self.oracle);
+        let oracle = &mut *self.oracle.lock();
         oracle.check_watches(store, &mut self.dice)?;
         while view.leads
             && let Some(entry) = oracle.lock.pending.pop()
@@ -205,7 +206,7 @@ impl Service for Server {
     }
 
     fn is_idle(&self) -> bool {
-        let store = lock(&self.store);
-        self.renewals.is_empty() && store.leases().next().is_none() && lock(&self.oracle).has_seen_all(&store)
+        let store = self.store.lock();
+        self.renewals.is_empty() && store.leases().next().is_none() && self.oracle.lock().has_seen_all(&store)
     }
 }

@@ -64,7 +64,7 @@ async fn finish_trial(node: NodeHandle<Store>) {
     let members = configuration.iter().flat_map(|configuration| configuration.members());
     let changes =
         members.map(|member| MemberChange::Upgrade { id: member.id, newest_version: CLUSTER_VERSION });
-    _ = node.change_members(changes.collect()).await;
+    _ = node.change_members(changes.collect::<Vec<_>>()).await;
 }
 
 impl World {

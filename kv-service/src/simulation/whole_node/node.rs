@@ -6,10 +6,11 @@ use std::io::{self, Read};
 use std::mem;
 use std::path::Path;
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use parking_lot::{Mutex, MutexGuard};
 use raft_core::block::Block;
 use raft_core::fs::Fs;
 use raft_core::node::{Clock, NodeHandle};
@@ -29,10 +30,10 @@ use super::machine::{Machine, TICK};
 use super::network::Network;
 use super::target::{SimClock, SimTarget};
 use crate::backup::continuous::{BackupHost, OpenTarget};
-use crate::config::{BackupConfig, Config, ExtraSettings, NodeConfig};
+use crate::config::{BackupConfig, Config};
 use crate::daemon::{Daemon, Ports, RunError, StartError};
 use crate::node::Host;
-use crate::node::data_dir::{DataDirectory, FolderError, LOG};
+use crate::node::data_dir::{DataDirError, DataDirectory, LOG};
 use crate::service::Service;
 use crate::store::Store;
 use crate::store::wall_clock::SystemClock;
@@ -41,7 +42,6 @@ pub(super) struct Node {
     number: usize,
     /// The configuration to use at the next startup.
     pub(super) config: Config,
-    pub(super) extra: ExtraSettings,
     /// Whether the node is managed by the simulated operator. Such a node may belong to another cluster, so its entries
     /// are not passed to the ledger (the simulation's record of committed entries).
     pub(super) is_operated: bool,
@@ -110,16 +110,14 @@ fn new_disk(config: &Config, seed: u64, id: NodeId) -> SimFs {
 }
 
 impl Node {
-    pub(super) fn new(number: usize, config: Config, etcd_membership: bool, seed: u64) -> Self {
+    pub(super) fn new(number: usize, mut config: Config, etcd_membership: bool, seed: u64) -> Self {
         let disk_id = NodeId::new(number as u64 + 1).unwrap();
         let (fs, (id, process, is_refused, is_paused, disk_hangs, stalls_jobs)) =
             (new_disk(&config, seed, disk_id), Default::default());
-        let mut extra = ExtraSettings::default();
-        extra.etcd_membership = etcd_membership;
+        config.membership.follows_etcd_rules = etcd_membership;
         Self {
             number,
             config,
-            extra,
             is_operated: false,
             is_off: false,
             failure: None,
@@ -140,20 +138,21 @@ impl Node {
 
     /// Returns a node with the same name and advertised addresses, but different listen addresses.
     pub(super) fn duplicate(&self) -> Self {
-        let (client_listen, peer_listen) = ("rival:1".parse().unwrap(), "rival:2".parse().unwrap());
-        Self::new(self.number, Config { client_listen, peer_listen, ..self.config.clone() }, true, 0)
+        let mut config = Config { membership: Default::default(), backup: None, ..self.config.clone() };
+        config.network.client_listen = "rival:1".parse().unwrap();
+        config.network.peer_listen = "rival:2".parse().unwrap();
+        Self::new(self.number, config, true, 0)
     }
 
     /// Returns a node that forms a separate single-node cluster, with the same settings but different addresses.
     pub(super) fn second_cluster(&self, seed: u64) -> Self {
         let mut config = self.config.clone();
-        config.client_listen = "staging:1".parse().unwrap();
-        config.peer_listen = "staging:2".parse().unwrap();
-        config.client_address = config.client_listen.clone();
-        config.peer_address = config.peer_listen.clone();
-        config.join = vec![config.peer_listen.clone()];
-        let mut node = Self::new(self.number, config, false, seed);
-        node.extra = self.extra.clone();
+        config.network.client_listen = "staging:1".parse().unwrap();
+        config.network.peer_listen = "staging:2".parse().unwrap();
+        config.network.client_address = config.network.client_listen.clone();
+        config.network.peer_address = config.network.peer_listen.clone();
+        config.network.join = vec![config.network.peer_listen.clone()];
+        let mut node = Self::new(self.number, config, self.config.membership.follows_etcd_rules, seed);
         node.is_operated = true;
         node.clock = self.clock.fork();
         node.target = self.target.for_second_cluster();
@@ -169,7 +168,7 @@ impl Node {
         self.kill();
         (self.disk_id, self.id, self.is_refused) = (NodeId::new(seed).unwrap(), None, false);
         self.fs = new_disk(&self.config, seed, self.disk_id);
-        self.config.join.retain(|address| *address != self.config.peer_address);
+        self.config.network.join.retain(|address| *address != self.config.network.peer_address);
     }
 
     /// Returns a copy of the disk, for [`insert_disk`](Self::insert_disk). The copy is what a kill would leave behind,
@@ -194,7 +193,7 @@ impl Node {
 
     /// Checks that this node's id was never used with a different disk.
     fn check_id(&mut self, ledger: &mut Ledger) {
-        if !self.extra.etcd_membership || self.id.is_some() || self.handle().is_none() {
+        if !self.config.membership.follows_etcd_rules || self.id.is_some() || self.handle().is_none() {
             return;
         }
         let (id, _) = self.identity();
@@ -243,7 +242,7 @@ impl Node {
         if self.is_off {
             return;
         }
-        let config = NodeConfig::resolve(self.config.clone(), &self.extra);
+        let config = self.config.clone();
         let stores = Stores::default();
         let log = raft_log::inspect(&config.dir.join(LOG), self.fs.clone()).unwrap();
         log.entries().flatten().flatten().for_each(|block| stores.disk().record(&block));
@@ -344,7 +343,7 @@ impl Node {
                 self.failure = exit.err();
                 return self.kill();
             }
-            let was_wiped = !self.config.join.contains(&self.config.peer_address);
+            let was_wiped = !self.config.network.join.contains(&self.config.network.peer_address);
             self.is_refused = was_wiped
                 && matches!(&exit, Err(RunError::Start(error)) if matches!(**error, StartError::Join { .. }));
             if self.is_refused {
@@ -382,7 +381,7 @@ impl Disk {
 
 impl Stores {
     fn disk(&self) -> MutexGuard<'_, Disk> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn with<R>(&self, call: impl FnOnce(&mut SegmentedLog<SimFs>, &mut SnapshotFiles<SimFs>) -> R) -> R {
@@ -398,7 +397,7 @@ impl Host for SimHost {
     type Log = Stores;
     type Snapshots = Stores;
 
-    fn lock(&self, dir: &Path) -> Result<DataDirectory<SimFs>, FolderError> {
+    fn lock(&self, dir: &Path) -> Result<DataDirectory<SimFs>, DataDirError> {
         DataDirectory::lock_on(self.fs.clone(), dir)
     }
 

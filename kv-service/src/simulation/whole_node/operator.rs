@@ -9,7 +9,8 @@
 //! * `MajorityRuns`: a healthy majority stops only if one of its voters was recovered while partitioned from it, or was
 //!   recovered with the `others_are_lost` override.
 //! * `OneProcess`: a clone of a member never replaces the original.
-//! * `OneCluster`: a node that has seen evidence of a recovery or a wipe never causes split brain.
+//! * `OneCluster`: a node that has seen evidence of a recovery or a wipe never causes split brain, and after a
+//!   mistaken restore ([`restores`]) exactly one side takes writes.
 //! * `MonotonicReads`: the revision of a machine's reads falls only if its cluster id changes.
 //! * `Progress`: after the faults, each running member completes a put, and the others read it.
 //! * `Readiness`: a node that keeps reporting ready can complete a put. It stays ready while commits are merely slow, and
@@ -18,6 +19,7 @@
 mod calls;
 mod false_alarms;
 mod mistakes;
+mod restores;
 mod routine;
 mod steps;
 
@@ -69,7 +71,7 @@ struct Operator<'a> {
     members: Vec<usize>,
     cluster: Option<ClusterId>,
     /// Clusters whose nodes may stop because a recovery has superseded them. One of their voters was recovered on its
-    /// own machine, either while partitioned or with `others_are_lost`.
+    /// own machine, either while partitioned or with `others_are_lost`. Both sides of a mistaken restore are here too.
     recovered: BTreeSet<ClusterId>,
     next_fault_at: Duration,
     faults_end_at: Duration,
@@ -94,7 +96,7 @@ pub(super) fn run(world: &mut World, deployment: Deployment) -> SimResult {
         last_number,
     };
     for machine in 0..NODES {
-        operator.world.nodes[machine].extra.etcd_membership = deployment.etcd_membership;
+        operator.world.nodes[machine].config.membership.follows_etcd_rules = deployment.etcd_membership;
         let address = operator.new_address();
         operator.bind_address(machine, address);
     }
@@ -143,7 +145,7 @@ impl Operator<'_> {
                 StartError::Superseded { .. } => {
                     return self.check_superseded(machine, was_recovered, &failure);
                 }
-                StartError::NotForced { .. } => self.world.nodes[machine].extra.force_new_cluster,
+                StartError::NotForced { .. } => self.world.nodes[machine].config.startup.force_new_cluster,
                 StartError::Join { .. } => cluster.is_none(),
                 StartError::OtherCluster { .. } => !self.members.contains(&machine),
                 _ => false,
@@ -226,14 +228,14 @@ impl Operator<'_> {
     }
 
     fn address_of(&self, machine: usize) -> String {
-        self.world.nodes[machine].config.peer_listen.to_string()
+        self.world.nodes[machine].config.network.peer_listen.to_string()
     }
 
     /// Assigns a machine an IP address, effective at its next startup. Does not update DNS.
     fn bind_address(&mut self, machine: usize, address: String) {
         let config = &mut self.world.nodes[machine].config;
-        config.peer_listen = address.parse().unwrap();
-        config.peer_address =
+        config.network.peer_listen = address.parse().unwrap();
+        config.network.peer_address =
             if self.deployment.uses_hostnames { host_address(machine) } else { address }.parse().unwrap();
     }
 
@@ -247,16 +249,16 @@ impl Operator<'_> {
     fn start(&mut self, machine: usize) {
         let (seed, node) = (self.world.dice.next_u64(), &mut self.world.nodes[machine]);
         node.is_off = false;
-        tracing::info!(machine, place = %node.config.peer_listen, now = ?self.world.now, "the operator starts a node");
+        tracing::info!(machine, place = %node.config.network.peer_listen, now = ?self.world.now, "the operator starts a node");
         node.start(&self.world.network, seed, self.world.now);
     }
 
     /// Starts a node with the current addresses of the `listed` machines as its join list.
     fn start_with_join_list(&mut self, machine: usize, listed: &[usize]) {
         let mut join: Vec<_> =
-            listed.iter().map(|other| self.world.nodes[*other].config.peer_address.clone()).collect();
+            listed.iter().map(|other| self.world.nodes[*other].config.network.peer_address.clone()).collect();
         join.sort();
-        self.world.nodes[machine].config.join = join;
+        self.world.nodes[machine].config.network.join = join;
         self.start(machine);
     }
 
@@ -270,9 +272,9 @@ impl Operator<'_> {
     fn wipe(&mut self, machine: usize) {
         self.stop(machine);
         let (seed, node) = (self.world.dice.next_u64(), &mut self.world.nodes[machine]);
-        let join = node.config.join.clone();
+        let join = node.config.network.join.clone();
         node.wipe(seed);
-        node.config.join = join;
+        node.config.network.join = join;
     }
 
     /// Waits until all members belong to one new cluster. Restarts any node that refused to start.

@@ -54,7 +54,7 @@ impl Load {
         config.snapshots.every_bytes = 1 << 30;
         config.log.segment_bytes = 4 << 20;
         if self == Self::MissedHeartbeats {
-            config.request_timeout = 60 * SECOND;
+            config.service.request_timeout = 60 * SECOND;
         }
     }
 }

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::backup::continuous::target::{Contents, Target};
 
@@ -84,7 +86,7 @@ pub(super) struct SimTarget {
 
 impl SimTarget {
     pub(super) fn bucket(&self) -> MutexGuard<'_, Bucket> {
-        self.bucket.lock().unwrap()
+        self.bucket.lock()
     }
 
     pub(super) fn for_node(&self) -> Self {
@@ -131,6 +133,10 @@ impl SimTarget {
 
 impl Target for SimTarget {
     fn list(&self, directory: &str, after: &str) -> io::Result<Vec<(String, u64)>> {
+        // A second cluster can be created only while its node cannot see the first one's backup.
+        if self.from_second_cluster && directory.is_empty() {
+            return Err(ErrorKind::PermissionDenied.into());
+        }
         let bucket = self.connect()?;
         let found =
             bucket.objects.iter().filter(|(key, _)| key.starts_with(directory) && key.as_str() > after);

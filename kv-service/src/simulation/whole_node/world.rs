@@ -18,7 +18,7 @@ use super::node::Node;
 use super::scenario::Scenario;
 use super::target::SimTarget;
 use super::{backup, operator, preferred_leader, slow_links};
-use crate::config::Config;
+use crate::config::{BackupConfig, Config, Settings};
 
 const FAULT_PHASE_DURATION: Duration = Duration::from_secs(16);
 
@@ -48,14 +48,14 @@ fn config(node: usize, count: usize, mut dice: Dice) -> Config {
     let address = |text: String| text.parse().unwrap();
     let (client, peer, join) =
         (address(client_address(node)), address(peer_address(node)), (0..count).map(peer_address));
-    let mut config = Config::new(format!("n{node}"), "/simulated/node", client, peer, join.map(address));
-    config.log.segment_bytes = 128 << 10;
-    config.snapshots.alignment = 16;
-    config.snapshots.every_bytes = dice.pick(&[1 << 10, 32 << 10, 1 << 20]);
-    config.raft.retained_entries = dice.pick(&[0, 4, 1000]);
-    config.limits.history_bytes = dice.pick(&[4 << 10, 256 << 20, 256 << 20]);
-    config.limits.history_age = dice.pick(&[Duration::from_secs(2), Duration::MAX, Duration::MAX]);
-    config
+    let mut settings = Settings::new(format!("n{node}"), "/simulated/node", client, peer, join.map(address));
+    settings.log_segment = (128 << 10).into();
+    settings.snapshot_every = 16;
+    settings.snapshot_bytes = dice.pick(&[1 << 10, 32 << 10, 1 << 20]).into();
+    settings.log_retain = dice.pick(&[0, 4, 1000]);
+    settings.history_size = dice.pick(&[4 << 10, 256 << 20, 256 << 20]).into();
+    settings.history_age = dice.pick(&[Duration::from_secs(2), Duration::MAX, Duration::MAX]);
+    Config::resolve(settings, None).unwrap()
 }
 
 impl World {
@@ -79,17 +79,21 @@ impl World {
         for (number, node) in nodes.iter_mut().enumerate() {
             node.clock = target.clock.fork();
             node.target = target.for_node();
-            node.extra.backup_to = scenario.backup.map(|_| "/simulated/target".into());
-            node.extra.backup_retention = Some(backup::RETENTION);
-            node.extra.upgrade_trial = scenario.faults.contains(&Fault::FinishTrial);
-            node.extra.preferred_leader = scenario.preference.is_some_and(|story| story.is_preferred(number));
+            node.config.backup = scenario.backup.map(|_| BackupConfig {
+                target: "/simulated/target".into(),
+                retention: backup::RETENTION,
+                data_dir: node.config.dir.clone(),
+            });
+            node.config.membership.upgrade_trial = scenario.faults.contains(&Fault::FinishTrial);
+            node.config.membership.is_preferred_leader =
+                scenario.preference.is_some_and(|story| story.is_preferred(number));
             if scenario.clients.contains(&Role::Patient) || scenario.faults.contains(&Fault::SlowElection) {
-                node.config.request_timeout = clients::PATIENT_TIMEOUT;
+                node.config.service.request_timeout = clients::PATIENT_TIMEOUT;
             }
             if let Some(load) = scenario.slow_links {
                 load.configure(&mut node.config);
                 // Cover untagged writes too, which depend on the leader's response.
-                node.extra.upgrade_trial = seed.is_multiple_of(2);
+                node.config.membership.upgrade_trial = seed.is_multiple_of(2);
             }
         }
         nodes.iter_mut().for_each(|node| node.start(&network, dice.next_u64(), now));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use kv_client::command::{PasswordHash, Permission};
+use kv_client::command::{PasswordHash, Permission, UserId};
 
 use super::Access;
 use crate::store::bcrypt;
@@ -11,6 +11,16 @@ impl Access {
     /// The auth revision as etcd reports it. etcd counts from 1, whereas the store counts from 0.
     pub(crate) const fn etcd_revision(&self) -> u64 {
         self.revision + 1
+    }
+
+    /// Names a user in the log. A real name is quoted and escaped, so it cannot pass for anything else.
+    pub(crate) fn describe(&self, user: UserId) -> String {
+        match (self.name(user), user) {
+            (Some(name), _) => format!("{name:?}"),
+            (None, UserId::CLUSTER) => "(cluster)".to_owned(),
+            (None, UserId::NONE) => "(anonymous)".to_owned(),
+            (None, _) => "(logged-out)".to_owned(),
+        }
     }
 
     /// Returns `None` if there is no such user.

@@ -4,9 +4,9 @@
 //! stay in force until log replay reaches the index at which they were saved, so replay never revives a revoked permission.
 
 use std::fmt;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
+use kv_client::command::{AccessChange, PasswordHash};
 use raft_core::types::LogIndex;
 use tokio::sync::watch;
 
@@ -15,7 +15,7 @@ use super::Access;
 /// The users and roles of a running node. The store replaces them after each change, so that the
 /// service can check permissions without reading the store.
 #[derive(Clone, Default)]
-pub struct SharedAccess(Arc<AssertUnwindSafe<Published>>);
+pub struct SharedAccess(Arc<Published>);
 
 /// Persists the rules as of a log entry.
 type Save = Box<dyn Fn(LogIndex, &Access) + Send + Sync>;
@@ -26,28 +26,48 @@ struct Published {
     /// The rules saved before the restart, with their log index.
     saved: Option<(LogIndex, Arc<Access>)>,
     save: Option<Save>,
+    /// The first password of `root`, if the cluster must start with authentication.
+    initial_root: Option<PasswordHash>,
 }
 
 impl SharedAccess {
     pub(crate) fn durable(
         saved: Option<(LogIndex, Access)>,
+        initial_root: Option<PasswordHash>,
         save: impl Fn(LogIndex, &Access) + Send + Sync + 'static,
     ) -> Self {
         let saved = saved.map(|(index, access)| (index, Arc::new(access)));
         let current =
             watch::Sender::new(saved.as_ref().map(|(_, access)| Arc::clone(access)).unwrap_or_default());
-        Self(Arc::new(AssertUnwindSafe(Published { current, saved, save: Some(Box::new(save)) })))
+        Self(Arc::new(Published { current, saved, save: Some(Box::new(save)), initial_root }))
     }
 
     /// The users and roles after the last applied entry.
     #[must_use]
     pub fn get(&self) -> Arc<Access> {
-        Arc::clone(&self.0.current.borrow())
+        self.in_force(&self.0.current.borrow())
+    }
+
+    /// Every check of a client goes through here, so none is served before `root` exists.
+    fn in_force(&self, applied: &Arc<Access>) -> Arc<Access> {
+        if self.0.initial_root.is_some() && applied.awaits_initial_root() {
+            return Arc::new(Access::locked());
+        }
+        Arc::clone(applied)
+    }
+
+    /// The change that the leader must propose before anyone can log in, if any.
+    pub(crate) fn missing_change(&self) -> Option<AccessChange<PasswordHash>> {
+        let applied = self.0.current.borrow();
+        if applied.awaits_secret() {
+            return Some(AccessChange::Enable);
+        }
+        applied.initial_step(self.0.initial_root.as_ref()?)
     }
 
     pub(crate) async fn wait_until(&self, mut condition: impl FnMut(&Access) -> bool) {
         // The wait cannot fail, because this value holds the sender.
-        drop(self.0.current.subscribe().wait_for(|access| condition(access)).await);
+        drop(self.0.current.subscribe().wait_for(|applied| condition(&self.in_force(applied))).await);
     }
 
     /// Whether rule changes are persisted, and therefore block on disk I/O.
@@ -60,6 +80,11 @@ impl SharedAccess {
         self.0.saved.as_ref().filter(|(index, _)| applied < *index).map(|(_, access)| access)
     }
 
+    /// Whether a running node applies this entry for the first time, as far as it knows.
+    pub(in crate::store) fn is_news(&self, index: LogIndex) -> bool {
+        self.is_durable() && self.0.saved.as_ref().is_none_or(|(saved, _)| *saved < index)
+    }
+
     /// Whether the rules were saved at this log index.
     pub(in crate::store) fn was_saved_at(&self, applied: LogIndex) -> bool {
         self.0.saved.as_ref().is_some_and(|(index, _)| applied == *index)
@@ -70,7 +95,7 @@ impl SharedAccess {
         if self.newer_than(applied).is_some() {
             return;
         }
-        let before = self.get();
+        let before = Arc::clone(&self.0.current.borrow());
         if let Some(save) = &self.0.save
             && (before.is_enabled() || access.is_enabled())
             && before != *access

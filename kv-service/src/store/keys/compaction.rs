@@ -6,11 +6,13 @@
 //! After an automatic compaction, a watch may still start at a compacted revision if it provably misses nothing: the
 //! compacted revisions that it skips must not have deleted any key or modified a watched key.
 
-use kv_client::command::KeyRange;
+use std::borrow::Cow;
 
-use super::Keys;
+use kv_client::command::{KeyRange, KeyValue};
+
 use super::history::History;
 use super::tree::Tree;
+use super::{Change, Keys, Version};
 
 /// The maximum number of keys to scan when checking whether a watch missed a compacted change.
 const MAX_SCANNED_KEYS: usize = 1000;
@@ -47,6 +49,23 @@ impl Keys {
         self.history_bytes() - self.changes.bytes_after(self.oldest_revision())
     }
 
+    /// Returns the version that `change` replaced, as a snapshot stores it, or `None` unless it predates the history.
+    ///
+    /// Invariant (compacted values are not saved): the changes of the oldest revision are kept for watches, but the versions
+    /// that they replaced can no longer be read. Those are saved without their values.
+    pub(in crate::store) fn saved_base<'a>(&self, change: &'a Change) -> Option<Cow<'a, Version>> {
+        let old = change.old_since(self.history_start()).filter(|_| !change.is_repeated)?;
+        Some(match change.new.revision() > self.oldest_revision() {
+            true => Cow::Borrowed(old),
+            false => Cow::Owned(Version::new(KeyValue { value: &[], ..old.pair() })),
+        })
+    }
+
+    /// The version that `change` replaced, unless a snapshot has dropped its value.
+    pub(in crate::store) fn previous<'a>(&self, change: &'a Change) -> Option<&'a Version> {
+        change.old.as_ref().filter(|_| change.new.revision() > self.oldest_when_loaded)
+    }
+
     /// Returns a copy that has the history, but no keys and no leases.
     pub(in crate::store) fn clone_history(&self) -> Self {
         let (live, leases) = (Tree::default(), super::Leases::default());
@@ -61,7 +80,7 @@ impl Keys {
 
     /// Whether the history contains every change to `range` at or after `revision`.
     pub(in crate::store) fn has_changes_from(&self, revision: u64, range: KeyRange<'_>) -> bool {
-        let is_older = |version: &super::Version| version.revision() < revision;
+        let is_older = |version: &Version| version.revision() < revision;
         revision >= self.oldest_watchable()
             || (revision > self.horizon.unwatchable_through
                 && self.count_with_deleted(range) <= MAX_SCANNED_KEYS

@@ -6,11 +6,12 @@
 //! invalidation and never affects a result.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, PoisonError};
 
 use kv_client::command::KeyRange;
+use parking_lot::Mutex;
 
 use super::{Keys, bounds};
 
@@ -67,14 +68,14 @@ impl CountCache {
     }
 
     fn smallest_covering(&self, range: KeyRange<'_>, revision: u64) -> Option<Arc<Count>> {
-        let counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let counts = self.counts.lock();
         let covering = counts.iter().filter(|count| count.revision == revision && count.covers(range));
         covering.min_by_key(|count| count.keys).cloned()
     }
 
     /// Replaces the count that `new` was derived from, so that a fast list does not evict the slow ones.
     fn insert(&self, new: Count, source: Option<&Arc<Count>>) {
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.counts.lock();
         counts.retain(|count| source.is_none_or(|source| !Arc::ptr_eq(count, source)));
         if counts.len() == MAX_CACHED_COUNTS {
             counts.pop_front();
@@ -171,7 +172,7 @@ mod tests {
     }
 
     fn cached_counts(keys: &Keys) -> usize {
-        keys.changes.count_cache().counts.lock().unwrap().len()
+        keys.changes.count_cache().counts.lock().len()
     }
 
     #[test]

@@ -103,7 +103,7 @@ mod tests {
     fn sample_keys(count: u32) -> Keys {
         let mut keys = Keys::default();
         for id in [1, u64::MAX] {
-            keys.leases.add(Lease { id, ttl_ms: 1000, granted: 1, deadline: 0 });
+            keys.leases.add(Lease { id, ttl_ms: 1000, granted: 1, deadline: 0, granter: 0 });
         }
         let mut draft = keys.draft();
         for number in 0..count {

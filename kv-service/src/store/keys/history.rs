@@ -86,7 +86,7 @@ pub(in crate::store) struct Change {
 #[derive(Debug, Default)]
 pub(in crate::store) struct Draft {
     pub(in crate::store) revision: u64,
-    changes: SmallVec<[Change; 1]>,
+    changes: SmallVec<Change, 1>,
     /// The position of the first change added by [`History::append_deletions`].
     first_appended: Option<u64>,
     /// Whether the appended changes are out of key order.
@@ -273,7 +273,17 @@ impl History {
         if newest.revision() <= revision {
             return Some(newest).filter(|version| !version.is_tombstone());
         }
-        self.search(newest, revision).last()?.old_since(revision)
+        // A key that was created later can only have existed then if a deletion lies in between.
+        let created = newest.meta().create_revision;
+        if created > revision && self.ends.get(created).is_some_and(|end| end.last_deletion <= revision) {
+            return None;
+        }
+        self.first_change_after(newest, revision)?.old_since(revision)
+    }
+
+    /// Returns a key's first change after a readable revision. `newest` is the key's newest version, or its tombstone.
+    pub(super) fn first_change_after<'a>(&'a self, newest: &'a Version, revision: u64) -> Option<&'a Change> {
+        if newest.revision() <= revision { None } else { self.search(newest, revision).last() }
     }
 
     /// Returns the search path from the change that created `newest` back to the key's first change after `revision`.

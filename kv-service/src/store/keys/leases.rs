@@ -8,6 +8,7 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use smallvec::SmallVec;
 use triomphe::Arc;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::queue::Queue;
 use super::tree::{Bounds, Keyed, Tree};
@@ -28,6 +29,13 @@ pub struct Lease {
     /// The cluster time at which the lease ends, in microseconds, or 0 if no deadline is recorded.
     /// The leader records a deadline when half of the TTL has passed without a renewal.
     pub deadline: u64,
+    /// The `granter_id` of the user who granted the lease, or 0 if that is unknown.
+    pub(crate) granter: u64,
+}
+
+/// Identifies a user by name, because the user id changes with the password. Part of the snapshot format.
+pub(in crate::store) fn granter_id(name: &str) -> u64 {
+    xxh3_64(name.as_bytes()).max(1)
 }
 
 /// A point-in-time view of all leases. Cloning takes constant time.
@@ -52,6 +60,8 @@ impl LeaseList {
 pub(in crate::store) struct Leases {
     by_id: OrdMap<u64, Lease>,
     keys: Tree<LeaseKey>,
+    /// The number of leases of each granter that has any.
+    by_granter: OrdMap<u64, u64>,
     /// The leases' contribution to the state hash.
     sum: HashSum,
     /// The ids of recently changed leases, which let the leader track changes incrementally. Not part of the replicated
@@ -69,9 +79,9 @@ impl Keyed for LeaseKey {
     }
 }
 
-fn lease_key(lease: u64, key: &[u8]) -> SmallVec<[u8; 128]> {
-    let mut bytes = SmallVec::from_slice(&lease.to_be_bytes());
-    bytes.extend_from_slice(key);
+fn lease_key(lease: u64, key: &[u8]) -> SmallVec<u8, 128> {
+    let mut bytes = SmallVec::from(&lease.to_be_bytes());
+    bytes.extend_from_slice_copy(key);
     bytes
 }
 
@@ -90,6 +100,9 @@ impl Leases {
         }
         self.sum.add(&record::lease(lease));
         self.by_id.insert(lease.id, lease);
+        if lease.granter != 0 {
+            *self.by_granter.entry(lease.granter).or_default() += 1;
+        }
         self.record_change(lease.id);
         Some(())
     }
@@ -126,8 +139,21 @@ impl Leases {
         if let Some(lease) = lease {
             self.sum.remove(&record::lease(lease));
             self.record_change(lease.id);
+            match self.granted_by(lease.granter) {
+                0 => {}
+                1 => _ = self.by_granter.remove(&lease.granter),
+                count => _ = self.by_granter.insert(lease.granter, count - 1),
+            }
         }
         lease.is_some()
+    }
+
+    pub(in crate::store) fn granted_by(&self, granter: u64) -> u64 {
+        self.by_granter.get(&granter).copied().unwrap_or(0)
+    }
+
+    pub(in crate::store) fn has_granters(&self) -> bool {
+        !self.by_granter.is_empty()
     }
 
     pub(in crate::store) fn contains(&self, lease: u64) -> bool {

@@ -11,6 +11,7 @@
 use std::hint::black_box;
 
 use arrayvec::ArrayVec;
+use kv_client::command::KeyValue;
 
 use super::{Keys, Version};
 
@@ -52,6 +53,11 @@ pub(in crate::store) fn metadata<'a>(versions: impl Iterator<Item = &'a Version>
 /// Loads the values of the versions. Call [`metadata`] first, because the metadata locates each value.
 pub(in crate::store) fn values<'a>(versions: impl Iterator<Item = &'a Version>) {
     first_lines(versions.map(Version::value));
+}
+
+/// Like [`values`], for records that borrow from versions.
+pub(crate) fn prefetch_values(pairs: &[KeyValue<'_>]) {
+    first_lines(pairs.iter().map(|pair| pair.value));
 }
 
 /// Like [`values`], but loads only what [`Version::hash`] reads.

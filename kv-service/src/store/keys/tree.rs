@@ -1,8 +1,8 @@
 //! A B+ tree that holds one [`Version`] (a key with its value and metadata) for each key, sorted by key.
 //!
 //! A clone takes constant time, and shares all nodes with the original. A change copies the shared
-//! nodes on the path to its key. Each branch counts the keys under its children, so the tree counts
-//! the keys of any range in O(log n).
+//! nodes on the path to its key. Each branch counts the keys and bytes under its children, so the tree counts
+//! those of any range in O(log n).
 
 mod bulk;
 mod slots;
@@ -53,6 +53,8 @@ struct Child<T> {
     bound: Arc<[u8]>,
     /// The number of keys under `node`.
     len: usize,
+    /// The size of the items under `node`.
+    bytes: u64,
     node: Node<T>,
 }
 
@@ -143,17 +145,27 @@ impl<T: Keyed> Tree<T> {
         self.ranks(bounds).len()
     }
 
+    /// Returns the size of the items in a range.
+    pub(super) fn bytes(&self, bounds: Bounds<'_>) -> u64 {
+        let ranks = self.ranks(bounds);
+        self.root.bytes_before(ranks.end).saturating_sub(self.root.bytes_before(ranks.start))
+    }
+
     /// Returns the versions in a range, in ascending order. If the range ends before it starts, the
     /// result is empty.
     pub(super) fn range<'a>(&'a self, bounds: Bounds<'_>) -> impl Iterator<Item = &'a T> + use<'a, T> {
+        self.leaves(bounds).flatten()
+    }
+
+    /// Like [`range`](Self::range), but returns the versions of each leaf together.
+    pub(super) fn leaves<'a>(&'a self, bounds: Bounds<'_>) -> impl Iterator<Item = &'a [T]> + use<'a, T> {
         let mut ranks = self.ranks(bounds);
-        let leaves = iter::from_fn(move || {
+        iter::from_fn(move || {
             let rest = (!ranks.is_empty()).then(|| self.root.leaf_from(ranks.start))?;
             let versions = &rest[..rest.len().min(ranks.len())];
             ranks.start += versions.len();
             Some(versions)
-        });
-        leaves.flatten()
+        })
     }
 
     /// Like [`range`](Self::range), but in descending order. Each version takes O(log n).
@@ -185,6 +197,27 @@ impl<T: Keyed> Node<T> {
             Self::Leaf(versions) => versions.len(),
             Self::Branch(children) => children.len(),
         }
+    }
+
+    fn bytes(&self) -> u64 {
+        self.bytes_before(usize::MAX)
+    }
+
+    /// The size of the first `rank` items under this node.
+    fn bytes_before(&self, mut rank: usize) -> u64 {
+        let children = match self {
+            Self::Leaf(items) => return items.iter().take(rank).map(T::bytes).sum(),
+            Self::Branch(children) => children,
+        };
+        let mut bytes = 0;
+        for child in children.iter() {
+            if rank < child.len {
+                return bytes + child.node.bytes_before(rank);
+            }
+            rank -= child.len;
+            bytes += child.bytes;
+        }
+        bytes
     }
 
     fn is_full(&self) -> bool {
@@ -256,6 +289,7 @@ impl<T: Keyed> Node<T> {
                 let child = &mut children[at];
                 let (old, new) = child.node.set(key, create);
                 child.len += usize::from(old.is_none());
+                child.bytes = child.bytes + new.bytes() - old.as_ref().map_or(0, T::bytes);
                 if child.node.is_full() {
                     children.rebalance_or_split(at);
                 }
@@ -276,6 +310,7 @@ impl<T: Keyed> Node<T> {
                 let children = Arc::make_mut(children);
                 let removed = children[at].node.remove(key)?;
                 children[at].len -= 1;
+                children[at].bytes -= removed.bytes();
                 if children[at].len == 0 {
                     children.remove(at);
                 } else {
@@ -313,6 +348,7 @@ impl<T: Keyed> Slots<Child<T>> {
             self[..at].last().map(|child| child.node.width()).filter(|width| *width <= SMALL_WIDTH);
         let right = self[at].node.split_off(previous.map_or(WIDTH / 2, |width| TARGET_WIDTH - width));
         self[at].len -= right.len;
+        self[at].bytes -= right.bytes;
         self.insert(at + 1, right);
         if previous.is_some() {
             self.merge_into_previous(at);
@@ -330,6 +366,7 @@ impl<T: Keyed> Slots<Child<T>> {
         let right = self.remove(at);
         let left = &mut self[at - 1];
         left.len += right.len;
+        left.bytes += right.bytes;
         match (&mut left.node, right.node) {
             (Node::Leaf(left), Node::Leaf(right)) => Arc::make_mut(left).append(Arc::unwrap_or_clone(right)),
             (Node::Branch(left), Node::Branch(right)) => {
@@ -348,7 +385,7 @@ impl<T: Keyed> Child<T> {
                 (children[0].bound.clone(), children.iter().map(|child| child.len).sum())
             }
         };
-        Self { bound, len, node }
+        Self { bound, len, bytes: node.bytes(), node }
     }
 }
 
@@ -361,5 +398,9 @@ impl<T: Clone> Keyed for Child<T> {
 impl Keyed for Version {
     fn key(&self) -> &[u8] {
         self.key()
+    }
+
+    fn bytes(&self) -> u64 {
+        self.bytes()
     }
 }

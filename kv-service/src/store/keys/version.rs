@@ -47,13 +47,13 @@ impl Version {
         let [mut version @ .., _, _] = version.to_le_bytes();
         version[5] &= !HAS_DIGEST;
         let key_bytes = u16::try_from(key.len()).expect("all formats have 16 bits for the length of a key");
-        let mut bytes = SmallVec::<[u8; 2048]>::with_capacity(key.len() + value.len() + DIGEST_BYTES);
-        bytes.extend_from_slice(key);
-        bytes.extend_from_slice(value);
+        let mut bytes = SmallVec::<u8, 2048>::with_capacity(key.len() + value.len() + DIGEST_BYTES);
+        bytes.extend_from_slice_copy(key);
+        bytes.extend_from_slice_copy(value);
         let allocated = FIXED_BYTES + bytes.len();
         if bytes.len() >= MIN_DIGESTED_BYTES && allocated + DIGEST_BYTES <= mimalloc::good_size(allocated) {
             let digest = xxh3_64(&bytes);
-            bytes.extend_from_slice(&digest.to_le_bytes());
+            bytes.extend_from_slice_copy(&digest.to_le_bytes());
             version[5] |= HAS_DIGEST;
         }
         let header = Header { create_revision, mod_revision, lease, version, key_bytes };
@@ -187,7 +187,7 @@ mod tests {
     /// Changes each value behind its digest. Code that read a value would subtract a hash that was never added.
     fn keys_with_flipped_values() -> Keys {
         let mut keys = Keys::default();
-        keys.leases.add(Lease { id: 1, ttl_ms: 1000, granted: 1, deadline: 0 });
+        keys.leases.add(Lease { id: 1, ttl_ms: 1000, granted: 1, deadline: 0, granter: 0 });
         let mut draft = keys.draft();
         (0..100).for_each(|key| _ = keys.put(&mut draft, &[key], Some(&[0; 5000]), Some(1)));
         keys.commit(draft);

@@ -277,7 +277,7 @@ proptest! {
         }).collect();
         prop_assert_eq!(&sessions, &model.sessions);
         let lease = |lease: Lease| {
-            let Lease { id, ttl_ms, granted, deadline } = lease;
+            let Lease { id, ttl_ms, granted, deadline, .. } = lease;
             (id, model::Lease { ttl_ms, granted, deadline })
         };
         prop_assert_eq!(&store.leases().map(lease).collect::<BTreeMap<_, _>>(), &model.leases);

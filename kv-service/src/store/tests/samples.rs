@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::random_logs::{entries, logs};
 use super::*;
-use crate::store::{Alarm, AlarmKind, ExtraCommand};
+use crate::store::{Alarm, AlarmCommand, AlarmKind};
 
 /// An entry that the leader itself proposes.
 fn leader_entry(encode: impl FnOnce(&mut Vec<u8>)) -> Entry {
@@ -38,7 +38,7 @@ fn rare_entries(kind: u8, revision: u64) -> Vec<Entry> {
         }
         3 => {
             let alarm = Alarm { kind: AlarmKind::NoSpace, member: 7, is_automatic: false };
-            vec![leader_entry(|out| ExtraCommand::RaiseAlarm(alarm).encode(out))]
+            vec![leader_entry(|out| AlarmCommand::RaiseAlarm(alarm).encode(out))]
         }
         4 => vec![command(&put(b"long", &[7; 70_000]))],
         _ => {

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use kv_client::command::{Comparison, SESSION_WINDOW, Target};
 
 use super::*;
@@ -161,7 +163,7 @@ fn a_new_session_evicts_the_least_recently_used_one() {
                 "the request must be refused"
             );
         }
-        assert!(matches!(apply_entry(&mut copy, request(survivor)).outcome, Outcome::Ran { .. }));
+        assert_matches!(apply_entry(&mut copy, request(survivor)).outcome, Outcome::Ran { .. });
         assert_eq!(store.checkpoint().hash, restored(&snapshot(&store)).checkpoint().hash);
     }
 }

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::io;
 
 use kv_client::command::{Delete, Keys};
@@ -129,7 +130,7 @@ fn a_header_with_a_counter_that_could_overflow_is_refused() {
         for counter in counters {
             let mut changed = bytes.clone();
             changed[6 + 8 * counter..][..8].fill(u8::MAX);
-            assert!(matches!(restore_error(&changed), RestoreError::Unfit { number: 0, .. }), "{counter}");
+            assert_matches!(restore_error(&changed), RestoreError::Unfit { number: 0, .. }, "{counter}");
         }
     }
 }
@@ -139,13 +140,14 @@ fn a_snapshot_with_missing_or_additional_bytes_is_refused() {
     let mut bytes = snapshot(&sample());
     for length in 0..bytes.len() {
         let error = restore_error(&bytes[..length]);
-        assert!(
-            matches!(&error, RestoreError::Read { source, .. } if source.kind() == io::ErrorKind::UnexpectedEof),
+        assert_matches!(
+            &error,
+            RestoreError::Read { source, .. } if source.kind() == io::ErrorKind::UnexpectedEof,
             "{length}: {error}"
         );
     }
     bytes.push(1);
-    assert!(matches!(restore_error(&bytes), RestoreError::TrailingBytes { index: LogIndex(5) }));
+    assert_matches!(restore_error(&bytes), RestoreError::TrailingBytes { index: LogIndex(5) });
 }
 
 #[test]
@@ -153,12 +155,12 @@ fn the_error_for_an_unknown_record_contains_its_kind() {
     let bytes = snapshot(&sample());
     let header = 38;
     let mut newer_kind = bytes.clone();
-    newer_kind[header] = 10;
-    assert!(matches!(restore_error(&newer_kind), RestoreError::Newer { number: 1, kind: 10, version: 1 }));
+    newer_kind[header] = 12;
+    assert_matches!(restore_error(&newer_kind), RestoreError::Newer { number: 1, kind: 12, version: 1 });
     let mut newer_version = bytes;
     newer_version[header + 1] = 2;
     let error = restore_error(&newer_version);
-    assert!(matches!(error, RestoreError::Newer { number: 1, kind: 2, version: 2 }));
+    assert_matches!(error, RestoreError::Newer { number: 1, kind: 2, version: 2 });
     assert_eq!(
         error.to_string(),
         "snapshot record 1: kind 2 version 2 is unknown (written by a newer release; upgrade this binary)"
@@ -194,12 +196,12 @@ fn a_replaced_record_appears_once_before_its_key_first_changes() {
     assert_eq!(records_of(&restored(&records.concat())), records);
     let mut too_new = records.clone();
     too_new[2][14] = 3;
-    assert!(matches!(restore_error(&too_new.concat()), RestoreError::Unfit { kind: 9, .. }));
+    assert_matches!(restore_error(&too_new.concat()), RestoreError::Unfit { kind: 9, .. });
     for late in 3..6 {
         let mut moved = records.clone();
         moved[2..=late].rotate_left(1);
         let error = restore_error(&moved.concat());
-        assert!(matches!(error, RestoreError::Unfit { kind: 9, .. }), "{late}: {error}");
+        assert_matches!(error, RestoreError::Unfit { kind: 9, .. }, "{late}: {error}");
     }
 }
 
@@ -211,11 +213,11 @@ fn records_in_the_wrong_order_are_refused() {
         let mut swapped = records.clone();
         swapped.swap(left, right);
         let error = restore_error(&swapped.concat());
-        assert!(matches!(error, RestoreError::Unfit { .. }), "{left}: {error}");
+        assert_matches!(error, RestoreError::Unfit { .. }, "{left}: {error}");
     }
     records.remove(1);
     let error = restore_error(&records.concat());
-    assert!(matches!(error, RestoreError::Unfit { .. } | RestoreError::Counts { .. }), "{error}");
+    assert_matches!(error, RestoreError::Unfit { .. } | RestoreError::Counts { .. });
 }
 
 #[test]

@@ -13,7 +13,7 @@ use raft_core::rng::Rng;
 use raft_core::types::LogIndex;
 
 use super::{Entry, apply, apply_entry, restored, snapshot, store_of_version_2};
-use crate::store::{Alarm, AlarmKind, Builder, ExtraCommand, Store};
+use crate::store::{Alarm, AlarmCommand, AlarmKind, Builder, Store};
 
 /// The revision and the key of a change, and whether it is a deletion.
 type Event = (u64, Vec<u8>, bool);
@@ -45,12 +45,15 @@ fn decoded(records: &[u8]) -> impl Iterator<Item = Event> {
 /// Returns the events that an etcd watch gets from `revision` on. Asserts that a restored snapshot yields the same.
 fn events(store: &Store, revision: u64) -> Vec<Event> {
     let copy = restored(&snapshot(store));
-    assert_eq!(copy.stats().history_bytes, store.stats().history_bytes);
+    // A snapshot omits the values that its oldest revision replaced.
+    let readable_bytes =
+        |store: &Store| store.stats().history_bytes - store.state.keys.oldest_revision_bytes();
+    assert_eq!(readable_bytes(&copy), readable_bytes(store));
     let [from_store, from_snapshot] = [store.feed(), copy.feed()].map(|feed| {
         let mut query = WatchQuery { revision, previous: true, ..WatchQuery::default() };
         let (mut records, mut visited) = (Vec::new(), 0);
         while query.revision <= feed.revision() {
-            let events = feed.events(&query, visited, 0).unwrap();
+            let events = feed.events(&query, visited, store.stats().oldest_revision).unwrap();
             records.extend(events.records);
             (query.revision, visited) = (events.next, events.visited);
         }
@@ -140,11 +143,11 @@ fn only_an_operator_clears_a_manual_alarm() {
         (store_of_version_3(), Alarm { kind: AlarmKind::NoSpace, member: 7, is_automatic: false });
     let automatic = Alarm { is_automatic: true, ..manual };
     for (command, expected) in [
-        (ExtraCommand::RaiseAlarm(automatic), &[automatic][..]),
-        (ExtraCommand::RaiseAlarm(manual), &[manual]),
-        (ExtraCommand::RaiseAlarm(automatic), &[manual]),
-        (ExtraCommand::ClearAlarm(automatic), &[manual]),
-        (ExtraCommand::ClearAlarm(manual), &[]),
+        (AlarmCommand::RaiseAlarm(automatic), &[automatic][..]),
+        (AlarmCommand::RaiseAlarm(manual), &[manual]),
+        (AlarmCommand::RaiseAlarm(automatic), &[manual]),
+        (AlarmCommand::ClearAlarm(automatic), &[manual]),
+        (AlarmCommand::ClearAlarm(manual), &[]),
     ] {
         assert_eq!(apply_encoded(&mut store, |out| command.encode(out)), Outcome::Done);
         assert_eq!([store.alarms.list(), restored(&snapshot(&store)).alarms.list()], [expected; 2]);
@@ -158,7 +161,7 @@ fn wide_transactions_and_alarms_have_a_stable_encoding() {
     Transaction::of(Operation::put(b"k", b"v")).encode_wide(&mut wide).unwrap();
     assert_eq!(wide, [1, 13, 0, 0, 1, 0, 1, 0, 1, 0, b'k', 1, 0, 0, 0, b'v', 0, 0]);
     assert!((0..wide.len()).all(|length| Command::parse_wide(&wide[..length]).is_err()));
-    ExtraCommand::RaiseAlarm(Alarm { kind: AlarmKind::Corrupt, member: 7, is_automatic: true })
+    AlarmCommand::RaiseAlarm(Alarm { kind: AlarmKind::Corrupt, member: 7, is_automatic: true })
         .encode(&mut alarm);
     assert_eq!(alarm, [1, 14, 2, 7, 0, 0, 0, 0, 0, 0, 0, 1]);
 }

@@ -62,7 +62,7 @@ impl Credentials {
         if !url.is_encrypted() {
             return Ok(Box::new(TcpConnector));
         }
-        let tls = Tls::load_with(self.tls.clone())?;
+        let tls = Tls::load(self.tls.clone())?;
         Ok(Box::new(TlsConnector::for_http2(TcpConnector, Arc::new(tls))))
     }
 }

@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 use crate::config::listen::{ListenPlan, Port};
 
 pub(super) fn check(plan: &ListenPlan) -> Result<()> {
-    let metrics = Port { urls: plan.metrics.clone(), tls: plan.client.tls.clone(), ..plan.client };
+    let metrics = Port { urls: plan.metrics.clone(), ..plan.client.clone() };
     let ports = [&plan.client, &plan.peer, &metrics];
     let mut seen = Vec::new();
     for (address, _) in ports.iter().flat_map(|port| port.sockets()) {

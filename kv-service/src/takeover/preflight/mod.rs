@@ -11,7 +11,7 @@ mod scratch;
 
 use std::fmt;
 
-use kv_client::escape::printable;
+use kv_client::internal::escape::printable;
 use raft_net::connector::Connector;
 
 use super::checks;

@@ -120,7 +120,7 @@ impl ExpiryTracker {
     /// after this call.
     pub(crate) fn renew(&mut self, term: Term, now: u64, lease: u64, store: &Store) -> Renewal {
         let Some(lease) = store.lease(lease) else { return Renewal::Unknown };
-        let Lease { id, ttl_ms, granted, deadline } = lease;
+        let Lease { id, ttl_ms, granted, deadline, .. } = lease;
         // If `next_command` has not run in this term yet, its first call will reset the TTL instead.
         if self.term == term {
             self.set_expiry(lease, now + micros(ttl_ms));

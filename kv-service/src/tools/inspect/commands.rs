@@ -1,11 +1,11 @@
 //! Formats the commands in log entries to resemble `kvctl` subcommands.
 
 use kv_client::command::{
-    AccessChange, Command, Comparison, Delete, KeyRange, Keys, Operation, PasswordHash, Put, Query,
-    RangeQuery, Relation, Target, Transaction, prefix_end,
+    Command, Comparison, Delete, KeyRange, Keys, Operation, Put, Query, RangeQuery, Relation, Target,
+    Transaction, prefix_end,
 };
 
-use crate::store::{AlarmKind, ExtraCommand};
+use crate::store::{AlarmCommand, AlarmKind};
 
 /// Describes commands as text. The field is a function that formats a key or a value as one line.
 #[derive(Clone, Copy)]
@@ -33,7 +33,7 @@ impl CommandFormatter {
                 format!("set the deadlines of the leases {}", ids.join(", "))
             }
             Command::SkipRevisions { to } => format!("skip the revisions before {to}"),
-            Command::ChangeAccess { change, .. } => format_access_change(change),
+            Command::ChangeAccess { change, .. } => change.to_string(),
             Command::EndSessions { idle_since } => {
                 format!("end the sessions idle since cluster time {idle_since} µs")
             }
@@ -66,6 +66,7 @@ impl CommandFormatter {
             Target::CreateRevision(revision) => ("created", revision.to_string()),
             Target::ModRevision(revision) => ("modified", revision.to_string()),
             Target::Lease(lease) => ("lease", format!("{lease:x}")),
+            Target::SignedLease(lease) => ("signed lease", lease.to_string()),
             Target::Value(value) => ("value", self.quoted(value)),
         };
         let relation = match comparison.relation {
@@ -120,33 +121,16 @@ impl CommandFormatter {
     }
 }
 
-pub(super) fn format_extra_command(command: ExtraCommand) -> String {
+pub(super) fn format_extra_command(command: AlarmCommand) -> String {
     let (verb, alarm) = match command {
-        ExtraCommand::RaiseAlarm(alarm) => ("raise", alarm),
-        ExtraCommand::ClearAlarm(alarm) => ("clear", alarm),
+        AlarmCommand::RaiseAlarm(alarm) => ("raise", alarm),
+        AlarmCommand::ClearAlarm(alarm) => ("clear", alarm),
     };
     let kind = match alarm.kind {
         AlarmKind::NoSpace => "NOSPACE",
         AlarmKind::Corrupt => "CORRUPT",
     };
     format!("{verb} the alarm {kind} of member {:016x}", alarm.member)
-}
-
-/// Describes an RBAC change, omitting passwords.
-fn format_access_change(change: &AccessChange<PasswordHash>) -> String {
-    match change {
-        AccessChange::Enable => "auth enable".to_owned(),
-        AccessChange::Disable => "auth disable".to_owned(),
-        AccessChange::AddUser { name, .. } => format!("user add {name:?}"),
-        AccessChange::SetPassword { name, .. } => format!("user passwd {name:?}"),
-        AccessChange::RemoveUser { name } => format!("user del {name:?}"),
-        AccessChange::GrantRole { user, role } => format!("user grant {user:?} {role:?}"),
-        AccessChange::RevokeRole { user, role } => format!("user revoke {user:?} {role:?}"),
-        AccessChange::AddRole { name } => format!("role add {name:?}"),
-        AccessChange::RemoveRole { name } => format!("role del {name:?}"),
-        AccessChange::Permit { role, .. } => format!("role allow {role:?}"),
-        AccessChange::Forbid { role, .. } => format!("role forbid {role:?}"),
-    }
 }
 
 #[cfg(test)]

@@ -4,8 +4,8 @@ use std::io::Write;
 use std::path::Path;
 
 use kv_client::command::{CommandError, Envelope};
-use kv_client::escape::printable;
 use kv_client::format::{self, Format};
+use kv_client::internal::escape::printable;
 use kv_client::protocol::MemberStatus;
 use raft_core::block::{EntryKind, EntryRef};
 use raft_core::configuration::Configuration;
@@ -17,8 +17,8 @@ use serde_json::{Value, json};
 
 use super::commands::{CommandFormatter, format_extra_command};
 use super::{InspectError, checked_subdir, members};
-use crate::node::data_dir::{FolderError, LOG};
-use crate::store::{Entry, ExtraCommand, format_0};
+use crate::node::data_dir::{DataDirError, LOG};
+use crate::store::{AlarmCommand, Entry, format_0};
 
 fn read(dir: &Path) -> Result<Inspection<StdFs>, InspectError> {
     Ok(raft_log::inspect(&checked_subdir(dir, LOG)?, StdFs)?)
@@ -36,7 +36,7 @@ pub fn segments(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool
     let log = read(dir)?;
     let damage: Vec<_> = log.damage.iter().map(describe_corruption).collect();
     let torn_tail = log.torn_tail.as_ref().map(describe_torn_tail);
-    let refusals: Vec<_> = log.refusals.iter().map(FolderError::without_advice).collect();
+    let refusals: Vec<_> = log.refusals.iter().map(DataDirError::without_advice).collect();
     if output == Format::Json {
         let document = json!({
             "node_id": log.node_id.to_string(),
@@ -186,7 +186,7 @@ fn describe_command(payload: &[u8], formatter: CommandFormatter) -> Result<(Enve
         let limit = limit.map_or_else(String::new, |limit| format!(", at most {limit} keys"));
         return Ok((envelope, formatter.command(&command) + &limit));
     }
-    if let Some((envelope, command)) = ExtraCommand::parse_entry(payload) {
+    if let Some((envelope, command)) = AlarmCommand::parse_entry(payload) {
         return Ok((envelope, format_extra_command(command)));
     }
     let Entry { envelope, command, .. } = Entry::parse(payload)?;

@@ -3,8 +3,8 @@
 use std::io::Write;
 use std::path::Path;
 
-use kv_client::escape::printable;
 use kv_client::format::{self, Format};
+use kv_client::internal::escape::printable;
 use raft_core::configuration::Configuration;
 use raft_core::fs::StdFs;
 use raft_core::types::{HardState, LogIndex, NodeId};
@@ -12,7 +12,7 @@ use raft_log::MetadataContents;
 use serde_json::json;
 
 use super::{InspectError, checked_subdir, is_in_use, member_table, members};
-use crate::node::data_dir::{FolderError, LOG, SNAPSHOTS};
+use crate::node::data_dir::{DataDirError, LOG, SNAPSHOTS};
 
 /// Prints the node and cluster ids, the term, the vote, and the newest configuration in the log or snapshots.
 ///
@@ -23,7 +23,7 @@ pub fn meta(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool, In
     let newest = newest_configuration(dir)?;
     let configuration = newest.as_ref().map(|(_, configuration)| configuration);
     let slots = describe_slots_if_corrupt(&metadata);
-    let refusal = metadata.newest.as_ref().err().map(FolderError::without_advice);
+    let refusal = metadata.newest.as_ref().err().map(DataDirError::without_advice);
     let is_intact = slots.is_empty() && refusal.is_none();
     let state = metadata.newest.as_ref().ok();
     if output == Format::Json {

@@ -4,8 +4,8 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use kv_client::command::KeyValue;
-use kv_client::escape::printable;
 use kv_client::format::{self, Format};
+use kv_client::internal::escape::printable;
 use kv_client::jsonl::Pair;
 use raft_core::fs::StdFs;
 use raft_core::snapshot::SnapshotInfo;

@@ -52,7 +52,7 @@ fn numbered_ca(number: usize, change: Change) -> TestCa {
 
 /// Connects to a server that presents `server_cert`, and returns the handshake error, if any.
 async fn dial(ca: &TestCa, server_cert: &IssuedCert, address: &str) -> Option<String> {
-    let tls = Arc::new(Tls::load_with(ca.options(Some(server_cert))).expect("valid files"));
+    let tls = Arc::new(Tls::load(ca.options(Some(server_cert))).expect("valid files"));
     let socket = TcpListener::bind(address).await.expect("a free address");
     let mut listener = TlsListener::new(Box::new(socket), tls, Callers::All);
     let serve = async { listener.accept().await.expect("a caller").stream.read(&mut [0]).await };

@@ -43,3 +43,61 @@ async fn a_full_backup_that_disappears_before_the_entries_is_replaced_at_once() 
     wait_for_backup_of(&program, path_str(&target), revision).await;
     snapshot(&program, &["verify", path_str(&target)]).succeeds();
 }
+
+#[tokio::test]
+async fn a_new_leader_finds_a_corrupt_object_and_repairs_the_backup() {
+    let (mut cluster, target) = cluster_with_dir_target(1, &[]);
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_for_log("stored a full backup").await;
+    let program = kvd();
+    let mut uploaded = Vec::new();
+    for value in ["corrupt", "intact"] {
+        let revision = cluster.client().put("key", value).await.unwrap().revision;
+        wait_for_backup_of(&program, path_str(&target), revision).await;
+        uploaded.extend(objects(&target, ".entries").pop());
+    }
+    fs::write(&uploaded[0], "corrupt").unwrap();
+    assert_eq!(restore(&cluster, path_str(&target), &[]).1.code, Some(8));
+    cluster.nodes[0].restart_with(&[]);
+    cluster.nodes[0].wait_for_log("has the corrupt object").await;
+    eventually("a restorable backup", async || {
+        restore(&cluster, path_str(&target), &[]).1.code.filter(|code| *code == 0)
+    })
+    .await;
+    assert!(cluster.kvctl(&["doctor", "--seconds", "0"]).await.out.contains("has the corrupt object"));
+}
+
+#[tokio::test]
+async fn a_target_that_loses_its_mount_is_reported_until_the_operator_accepts_that() {
+    let (mut cluster, target) = cluster_with_dir_target(1, &[]);
+    let Some(disk) = SmallDisk::mount(&target, 16) else {
+        return eprintln!("SKIPPED: mounting a small file system needs root");
+    };
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_for_log("stored a full backup").await;
+    drop(disk);
+    cluster.nodes[0].restart_with(&[]);
+    assert!(wait_for_backup_failing(&cluster.nodes[0], true).await.contains("no longer mounted"));
+    assert_eq!(objects(&target, ""), [] as [PathBuf; 0]);
+    fs::remove_file(cluster.nodes[0].dir.join("backup-mount")).unwrap();
+    wait_for_backup_failing(&cluster.nodes[0], false).await;
+}
+
+#[tokio::test]
+async fn an_empty_node_joins_but_creates_no_cluster_beside_an_earlier_backup() {
+    let (mut cluster, target) = cluster_with_dir_target(1, &[]);
+    cluster.nodes[0].start();
+    let revision = cluster.client().put("key", "value").await.unwrap().revision;
+    wait_for_backup_of(&kvd(), path_str(&target), revision).await;
+    let joiner = cluster.add();
+    cluster.add_member(joiner, &[]).await.succeeds();
+    cluster.nodes.iter_mut().for_each(Node::wipe);
+
+    let node = &mut cluster.nodes[0];
+    node.start();
+    node.wait_for_log("will not create an empty cluster").await;
+    assert_eq!(node.wait_for_status().await.cluster_id, None);
+    // Without its directory, the target fails, which is no reason to wait.
+    fs::rename(&target, target.with_extension("archived")).unwrap();
+    assert_eq!(node.direct_client().get("key").await.unwrap().value, None);
+}

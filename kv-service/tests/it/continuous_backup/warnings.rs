@@ -3,6 +3,8 @@
 use std::fs;
 use std::time::UNIX_EPOCH;
 
+use rustix::process::{Pid, Signal, kill_process};
+
 use super::{
     cluster_with_dir_target, objects, path_str, restore, snapshot, wait_for_backup_failing,
     wait_for_backup_of,
@@ -62,6 +64,14 @@ async fn an_empty_cluster_beside_an_earlier_backup_is_reported_but_a_restored_on
     assert_eq!(restored.wait_for_status().await.note, None);
 
     fs::remove_dir_all(&cluster.nodes[0].dir).unwrap();
+    // A node that saw the earlier backup would not create a cluster.
+    let away = target.with_file_name("away");
+    fs::rename(&target, &away).unwrap();
+    cluster.nodes[0].start();
+    cluster.leader().await;
+    assert!(cluster.nodes[0].terminate().await.success());
+    fs::remove_dir_all(&target).unwrap();
+    fs::rename(&away, &target).unwrap();
     cluster.nodes[0].start();
     cluster.nodes[0].wait_for_log("but this cluster started empty").await;
     let doctor = cluster.kvctl(&["doctor", "--seconds", "0"]).await;
@@ -80,6 +90,10 @@ async fn a_node_starts_and_serves_while_its_backup_directory_hangs() {
     cluster.nodes[0].start_after(&format!("set -- '{}' {hang} \"$@\"", strace.display()));
     cluster.client().put("key", "value").await.unwrap();
     assert!(!target.exists(), "the directory did not hang");
+    // The node could not be reaped until strace's delay is over.
+    let status = fs::read_to_string(format!("/proc/{}/status", cluster.nodes[0].pid())).unwrap();
+    let tracer = status.lines().find_map(|line| line.strip_prefix("TracerPid:")).unwrap();
+    kill_process(Pid::from_raw(tracer.trim().parse().unwrap()).unwrap(), Signal::KILL).unwrap();
 }
 
 #[tokio::test]

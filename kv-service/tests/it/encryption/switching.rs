@@ -93,9 +93,9 @@ async fn a_member_that_has_missed_the_switch_of_the_others_catches_up() {
     let (mut cluster, ca) = (Cluster::plan(3, &[]), TestCa::new());
     let flags = start_plaintext(&mut cluster, &ca).await;
     cluster.nodes[2].kill();
-    for at in 0..2 {
-        set_https_peer_url(&cluster.nodes[at]).await;
-        restart(&mut cluster.nodes[at], "https", &flags);
+    for node in &mut cluster.nodes[..2] {
+        set_https_peer_url(node).await;
+        restart(node, "https", &flags);
     }
     cluster.client_through(&[0, 1]).put("key", "value").await.unwrap();
     cluster.nodes[2].start();

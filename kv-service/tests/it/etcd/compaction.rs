@@ -1,5 +1,7 @@
 //! Tests that a compaction cancels only the watches that would miss a change, and the size that it frees.
 
+use std::assert_matches;
+
 use kv_client::etcd::etcdserverpb::request_op::Request;
 use kv_client::etcd::etcdserverpb::{
     CompactionRequest, CompactionResponse, RangeRequest, RequestOp, StatusResponse, TxnRequest, TxnResponse,
@@ -172,10 +174,7 @@ async fn defragmenting_a_follower_frees_a_compacted_delete_and_keeps_watches_run
     let (_cluster, grpc) = super::start().await;
     let mut idle = watch_from(&grpc, "key", 0).await;
     let deleted = delete_junk(&grpc).await;
-    assert!(
-        matches!(defragment(&grpc).await, (revision, 1_000_000..) if revision == deleted),
-        "not compacted"
-    );
+    assert_matches!(defragment(&grpc).await, (revision, 1_000_000..) if revision == deleted, "not compacted");
     compact(&grpc, deleted).await;
     let mut junk = watch_from(&grpc, "junk/0", deleted).await;
     assert_eq!(junk.expect().await.events[0].r#type(), EventType::Delete);

@@ -176,14 +176,17 @@ async fn held_connections_count_towards_the_limit_until_their_clients_leave() {
     cluster.nodes[0].start();
     let node = &cluster.nodes[0];
     node.wait_for_status().await;
-    let mut held = Vec::new();
-    for _ in 0..2 {
-        held.push(Raw::channel(node).await);
-        held.push(Raw::send(node, JSON_PUT).await);
+    for is_grpc in [true, false] {
+        // The node may still count an ended status request, and refuse a held connection for it. So each attempt adds one.
+        let mut held = Vec::new();
+        eventually("the limit", async || {
+            held.push(if is_grpc { Raw::channel(node).await } else { Raw::send(node, JSON_PUT).await });
+            (held.len() >= 4 && node.status().await.is_none()).then_some(())
+        })
+        .await;
+        drop(held);
+        node.wait_for_status().await;
     }
-    eventually("the limit", async || node.status().await.is_none().then_some(())).await;
-    drop(held);
-    node.wait_for_status().await;
 }
 
 #[tokio::test]

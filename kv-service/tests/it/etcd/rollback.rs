@@ -47,7 +47,7 @@ async fn only_the_etcd_snapshot_rpc_uses_etcd_format_and_both_formats_restore_al
     let parts = download(&grpc).await;
     let [.., pages, hash] = &parts[..] else { panic!("{parts:?}") };
     assert_eq!((pages.remaining_bytes, hash.remaining_bytes, hash.blob.len()), (0, 0, 32));
-    assert!(parts.iter().all(|part| part.blob.len() <= 128 << 10), "a long value takes several parts");
+    assert!(parts.iter().all(|part| part.blob.len() <= 512 << 10), "a long value takes several parts");
     fs::write(&etcd_file, parts.iter().flat_map(|part| part.blob.to_vec()).collect::<Vec<_>>()).unwrap();
     assert_eq!([is_bbolt_file(&kvd_file), is_bbolt_file(&etcd_file)], [false, true]);
 

@@ -45,7 +45,7 @@ fn start_restored(count: usize, file: &Path, restore_flags: &[&str], flags: &[&s
 async fn clone_cluster(old: &Cluster, restore_flags: &[&str], flags: &[&str]) -> Cluster {
     let file = old.scratch().join(rand::random::<u64>().to_string());
     old.kvctl(&["snapshot", "save", &file.to_string_lossy()]).await.succeeds();
-    let new = start_restored(1, &file, restore_flags, flags);
+    let new = start_restored(1, &file, &[restore_flags, &["--keep-revisions"]].concat(), flags);
     new.leader().await;
     new
 }

@@ -1,5 +1,7 @@
 //! Tests reads, writes and transactions of etcd clients.
 
+use std::assert_matches;
+
 use kv_client::command::{Delete, KeyRange, Keys, Operation, Transaction};
 use kv_client::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kv_client::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -258,7 +260,7 @@ async fn a_write_with_long_results_returns_all_of_them_or_changes_nothing() {
     let keys = Keys::Range(KeyRange { start: b"b", end: b"c" });
     let native = Transaction::of(Operation::Delete(Delete { keys, previous: true }));
     let refused = cluster.client().transaction(native).await.map(drop);
-    assert!(matches!(refused, Err(Error::Rejected(Rejection::CopiesTooMuch { .. }))), "{refused:?}");
+    assert_matches!(refused, Err(Error::Rejected(Rejection::CopiesTooMuch { .. })));
 
     let success =
         [Request::RequestPut(put_request("c", "1")), Request::RequestRange(range_request("b", "c"))];

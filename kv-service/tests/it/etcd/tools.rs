@@ -160,6 +160,7 @@ async fn a_scraper_gets_the_format_that_it_accepts() {
             "\netcd_server_has_leader 1\n",
             "\netcd_server_version{server_version=\"3.6.0\"} 1\n",
             "\netcd_cluster_version{cluster_version=\"3.6\"} 1\n",
+            "_bucket{le=\"0.000016\"} ",
         ] {
             assert!(
                 text.contains(part) && !text.contains("# EOF"),

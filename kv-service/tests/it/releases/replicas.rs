@@ -1,5 +1,6 @@
 //! Opens the data directory of a library replica, which `tests/fixtures/replicas/make.rs` wrote with a release.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use kv_service::replica::{Application, Consistency, ExtraOptions, Options, Replica, Simple, StartError};
@@ -8,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Fixture;
 use crate::cluster::WAIT_TIMEOUT;
+use crate::replica::builder;
 
 /// The address in the fixture's configuration. No other test uses this host.
 const ADDRESS: &str = "127.0.61.9:7201";
@@ -41,14 +43,14 @@ async fn start<A: Application + Default>(fixture: &Fixture) -> Result<Replica<Si
     let mut extra = ExtraOptions::default();
     extra.timeout = WAIT_TIMEOUT;
     extra.log.segment_bytes = 1 << 20;
-    Replica::start_with_extra(options, extra, Simple(A::default())).await
+    builder(options, extra).start(A::default()).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_directory_of_a_release_opens_only_with_its_recorded_types() {
     let fixture = Fixture::unpack("replicas/f00a2b5b.tar.gz");
     let refusal = start::<Bank<i64>>(&fixture).await.err().unwrap();
-    assert!(matches!(refusal, StartError::ChangedTypes { .. }), "{refusal}");
+    assert_matches!(refusal, StartError::ChangedTypes { .. });
 
     let replica = start::<Bank<u64>>(&fixture).await.unwrap();
     let balances = replica.read(Consistency::Linearizable, |bank| bank.balances.clone()).await.unwrap();

@@ -1,5 +1,6 @@
 //! Tests `ReplicaBuilder`, the stop of a shared replica, and timeouts of single calls.
 
+use std::assert_matches;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
@@ -101,7 +102,7 @@ async fn a_replica_uses_the_listener_connector_and_certificates_of_its_builder()
     let site = TestSite::new(1);
     let missing = TlsFiles { authority: site.dir.path().join("missing.pem"), identity: None };
     let refusal = builder(&site, 0).tls(missing).start(Counter::default()).await.err();
-    assert!(matches!(refusal, Some(StartError::Tls(_))), "{refusal:?}");
+    assert_matches!(refusal, Some(StartError::Tls(_)));
     assert!(builder(&site, 0).preferred_leader(true).extra.preferred_leader);
 }
 
@@ -215,7 +216,7 @@ async fn a_timeout_or_a_stop_ends_the_wait_for_a_new_member() {
     let mute = TcpListener::bind_for_peers("127.0.0.1:0").await.unwrap();
     let address = mute.local_addr().unwrap().to_string();
     let late = ends(with_call_timeout(SHORT, replica.add_member(&address))).await;
-    assert!(matches!(late, Err(MemberError::Refused(_) | MemberError::Unavailable(_))), "{late:?}");
+    assert_matches!(late, Err(MemberError::Refused(_) | MemberError::Unavailable(_)));
 
     let mut adding = pin!(replica.add_member(&address));
     assert!(timeout(4 * SHORT, &mut adding).await.is_err(), "the call waits for the new member");

@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 
 use super::TestSite;
 use crate::cluster::{WAIT_TIMEOUT, eventually};
+use crate::replica::builder;
 use ledger::Command::{Clear, Push};
 use ledger::{Ledger, Quirk};
 
@@ -34,7 +35,8 @@ fn options(site: &TestSite, at: usize) -> (Options, ExtraOptions) {
 
 async fn start<const VERSION: u32>(site: &TestSite, at: usize, quirk: Quirk) -> DiskReplica<Ledger<VERSION>> {
     let (options, extra) = options(site, at);
-    DiskReplica::start(options, extra, Ledger::open(&replica_dir(site, at), quirk))
+    builder(options, extra)
+        .start_on_disk(Ledger::open(&replica_dir(site, at), quirk))
         .await
         .expect("the replica starts")
 }
@@ -132,8 +134,45 @@ async fn a_database_from_before_a_restore_is_refused_later() {
 
     fs::rename(&aside, &database).unwrap();
     let started =
-        DiskReplica::start(options, extra, Ledger::<1>::open(&replica_dir(&site, 0), Quirk::None)).await;
+        builder(options, extra).start_on_disk(Ledger::<1>::open(&replica_dir(&site, 0), Quirk::None)).await;
     assert!(matches!(started, Err(StartError::Node(raft_core::StartError::StateNotInLog { .. }))));
+}
+
+#[tokio::test]
+async fn a_database_of_another_cluster_is_refused_and_its_own_is_not() {
+    let sites = [TestSite::new(1), TestSite::new(1)];
+    for (site, row) in sites.iter().zip([1, 2]) {
+        let replica = start::<1>(site, 0, Quirk::Uncompared).await;
+        replica.execute(&Push(row)).await.unwrap();
+        replica.stop().await.unwrap();
+    }
+    let (options, extra) = options(&sites[0], 0);
+    let foreign = Ledger::<1>::open(&replica_dir(&sites[1], 0), Quirk::Uncompared);
+    let error = builder(options, extra).start_on_disk(foreign).await.map(drop).unwrap_err();
+    assert!(error.to_string().contains("which is not in the log"), "{error}");
+    assert_eq!(rows(&start::<1>(&sites[0], 0, Quirk::Uncompared).await).await, [1]);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_leader_whose_database_hangs_gives_way() {
+    let site = TestSite::new(2);
+    let replicas = join_all((0..2).map(|at| start::<1>(&site, at, Quirk::None))).await;
+    let leader = usize::from(replicas[1].is_leader().await.unwrap());
+    let (began, has_begun) = oneshot::channel();
+    let (finish, may_finish) = oneshot::channel();
+    let hang = replicas[leader].read(Linearizable, |_| {
+        began.send(()).unwrap();
+        may_finish.blocking_recv().unwrap()
+    });
+    let other = async {
+        has_begun.await.unwrap();
+        let follower = &replicas[1 - leader];
+        follower.execute(&Push(5)).await.unwrap();
+        eventually("a new leader", async || follower.is_leader().await.ok().filter(|leads| *leads)).await;
+        finish.send(()).unwrap();
+    };
+    tokio::join!(hang, other).0.unwrap();
 }
 
 #[tokio::test]

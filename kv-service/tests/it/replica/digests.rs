@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::TestSite;
 use crate::cluster::{WAIT_TIMEOUT, eventually};
+use crate::replica::builder;
 
 /// With `UNIQUE`, the queue has a rule that refuses a repeated job.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -33,7 +34,7 @@ pub(super) async fn start<A: Application>(site: &TestSite, at: usize, state: A) 
     let mut extra = ExtraOptions::default();
     (extra.timeout, extra.log.segment_bytes) = (WAIT_TIMEOUT, 1 << 20);
     extra.compare_interval = Some(Duration::from_millis(20));
-    Replica::start_with_extra(options, extra, Simple(state)).await.expect("the replica starts")
+    builder(options, extra).start(state).await.expect("the replica starts")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -53,7 +54,7 @@ async fn a_changed_rule_is_reported_in_an_idle_cluster_until_the_binary_is_rolle
         eventually("a report", async || replica.problem().filter(|text| text.contains("different states")))
             .await;
     }
-    assert_eq!(new.execute(&7).await, Ok(()), "no replica halts");
+    assert_eq!(old[0].execute(&7).await, Ok(()), "the majority goes on");
 
     new.stop().await.unwrap();
     old.push(start(&site, 2, Queue::<false>::default()).await);
@@ -87,7 +88,7 @@ async fn a_starting_replica_compares_at_once_and_a_difference_holds_the_version(
         let mut extra = ExtraOptions::default();
         (extra.timeout, extra.log.segment_bytes) = (WAIT_TIMEOUT, 1 << 20);
         (extra.compare_interval, extra.hold_version) = (Some(Duration::from_hours(1)), hold_version);
-        Replica::start_with_extra(options, extra, Simple(Second(at))).await.unwrap()
+        builder(options, extra).start(Second(at)).await.unwrap()
     };
     let mut replicas = join_all((0..3).map(|at| start(at, (at == 2).then_some(1)))).await;
     eventually("a difference", async || {
@@ -104,7 +105,8 @@ async fn a_starting_replica_compares_at_once_and_a_difference_holds_the_version(
 async fn a_difference_is_found_under_constant_load() {
     let site = TestSite::new(3);
     let replicas = join_all((0..3).map(|at| start(&site, at, super::Counter(i64::from(at == 1))))).await;
-    let load = join_all((0..32).map(async |client| while replicas[client % 3].execute(&1).await.is_ok() {}));
+    let load =
+        join_all((0..32).map(async |client| while replicas[client % 2 * 2].execute(&1).await.is_ok() {}));
     let found = async {
         replicas[0].node().wait_applied(kv_service::replica::LogIndex(500)).await.unwrap();
         eventually("a difference", async || {

@@ -1,5 +1,7 @@
 //! Tests backups, recoveries, learners and metrics.
 
+use std::assert_matches;
+
 use futures_util::future::join_all;
 use kv_service::replica::{
     Application, BackupError, Consistency, ExtraOptions, MemberError, MemberRole, OldVersion, Options,
@@ -29,7 +31,7 @@ async fn a_backup_starts_one_new_cluster() {
         restore_backup(&path, &options, &extra).await.map_err(|error| error.to_string())
     };
     assert!(restore(0, "new").await.unwrap_err().contains("belongs to a cluster"));
-    assert!(matches!(replicas[0].save_backup(path.join("below")).await, Err(BackupError::File { .. })));
+    assert_matches!(replicas[0].save_backup(path.join("below")).await, Err(BackupError::File { .. }));
     for replica in replicas {
         replica.stop().await.unwrap();
     }
@@ -38,6 +40,9 @@ async fn a_backup_starts_one_new_cluster() {
     assert_eq!(restore(0, "new").await, Ok(saved));
 
     let first = site.start(0, "new", |_, _| {}).await;
+    let (old, extra) = options(&site, 1, "");
+    let returned = super::builder(old, extra).start(super::Counter::default()).await;
+    assert!(returned.map(drop).unwrap_err().to_string().contains("was restored from a backup"));
     let others = [site.start(1, "new", |_, _| {}).await, site.start(2, "new", |_, _| {}).await];
     for (other, address) in others.iter().zip(&site.addresses[1..]) {
         first.add_member(address).await.unwrap();
@@ -45,6 +50,13 @@ async fn a_backup_starts_one_new_cluster() {
     }
     first.stop().await.unwrap();
     assert_eq!(others[0].execute(&2).await, Ok(7));
+
+    let lost_term = others[0].node().observe().borrow().term;
+    for other in others {
+        other.stop().await.unwrap();
+    }
+    restore(0, "again").await.unwrap();
+    assert!(site.start(0, "again", |_, _| {}).await.node().observe().borrow().term > lost_term);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -56,7 +68,7 @@ async fn one_stopped_replica_continues_after_a_lost_majority() {
         let (options, extra) = options(&site, at, "");
         Survivor::examine(&options, &extra).await
     };
-    assert!(matches!(examine(0).await, Err(RecoverError::Folder(_))));
+    assert_matches!(examine(0).await, Err(RecoverError::DataDir(_)));
     replicas.remove(0).stop().await.unwrap();
     assert!(examine(0).await.unwrap_err().to_string().contains("is still running"));
     replicas.remove(0).stop().await.unwrap();
@@ -70,6 +82,10 @@ async fn one_stopped_replica_continues_after_a_lost_majority() {
     assert_eq!(examine(0).await.unwrap().recover().unwrap().dropped.len(), 2);
     let survivor = site.start(0, "", |_, _| {}).await;
     assert_eq!((survivor.execute(&1).await, survivor.compared().await), (Ok(6), Ok(())));
+    assert!(
+        survivor.node().observe().borrow().term.0 > 1 << 50,
+        "the term passes those of the lost majority"
+    );
     assert!(examine(1).await.unwrap_err().to_string().contains("already recovered"));
     let rejoined = site.start(1, "new", |_, _| {}).await;
     survivor.add_member(&site.addresses[1]).await.unwrap();
@@ -103,7 +119,7 @@ async fn a_learner_serves_without_a_vote_and_has_metrics() {
 
     follower.add_member(&site.addresses[3]).await.unwrap();
     assert_eq!(role().await, Some(MemberRole::Voter));
-    assert!(matches!(follower.add_learner(&site.addresses[3]).await, Err(MemberError::Refused(_))));
+    assert_matches!(follower.add_learner(&site.addresses[3]).await, Err(MemberError::Refused(_)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,6 +2,7 @@
 
 mod moves;
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use kv_service::replica::{
@@ -11,6 +12,7 @@ use kv_service::replica::{
 use serde::{Deserialize, Serialize};
 
 use super::{Counter, TestSite};
+use crate::replica::builder;
 
 /// Starts the only replica of a cluster.
 pub(super) async fn start_alone<M: StateMachine>(site: &TestSite, machine: M) -> Replica<M> {
@@ -18,7 +20,7 @@ pub(super) async fn start_alone<M: StateMachine>(site: &TestSite, machine: M) ->
         Options::new(site.dir.path(), site.addresses[0].parse().expect("an address"), &site.addresses[..1]);
     let mut extra = ExtraOptions::default();
     (extra.create_at_once, extra.log.segment_bytes) = (true, 1 << 20);
-    Replica::start_with_extra(options, extra, machine).await.expect("the replica starts")
+    builder(options, extra).start_state_machine(machine).await.expect("the replica starts")
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -45,7 +47,7 @@ async fn a_panic_in_apply_is_reported_with_its_entry() {
         "{stopped}"
     );
     assert_eq!(replica.problem(), Some(stopped.to_string()));
-    assert!(matches!(replica.stop().await, Err(Halt::StateMachineFailed { .. })));
+    assert_matches!(replica.stop().await, Err(Halt::StateMachineFailed { .. }));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

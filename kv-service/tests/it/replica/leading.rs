@@ -1,5 +1,6 @@
 //! Tests tasks that run only on the leader.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use kv_service::replica::{Consistency, LeaderTerm, ProposeError, Simple, Term};
@@ -59,7 +60,7 @@ async fn a_spawned_task_follows_the_leadership_and_ends_with_its_replica() {
     replicas[second].stop_shared().await.unwrap();
     assert!(timeout(WAIT_TIMEOUT, tasks.remove(second)).await.unwrap().unwrap().is_orderly);
     assert_eq!(next().await, Report::Cancelled(second_term));
-    assert!(matches!(next().await, Report::Started(_, _, 2)));
+    assert_matches!(next().await, Report::Started(_, _, 2));
 }
 
 #[tokio::test]
@@ -73,14 +74,14 @@ async fn a_command_of_a_past_term_is_refused_even_if_the_replica_leads_again() {
         let past: LeaderTerm<'_, Simple<Counter>> = terms.recv().await.unwrap();
         assert_eq!(past.execute(&1).await, Ok(1));
         first.node().transfer_leadership(None).await.unwrap();
-        assert!(matches!(past.execute(&10).await, Err(ProposeError::NotLeader { .. })));
+        assert_matches!(past.execute(&10).await, Err(ProposeError::NotLeader { .. }));
         eventually("the first leader returns", async || {
             replicas[leader(&replicas).await].node().transfer_leadership(Some(id)).await.ok()
         })
         .await;
         let current = terms.recv().await.unwrap();
         assert!(current.term() > past.term(), "a task that returns starts again only in a new term");
-        assert!(matches!(past.propose(vec![20]).await, Err(ProposeError::NotLeader { .. })));
+        assert_matches!(past.propose(vec![20]).await, Err(ProposeError::NotLeader { .. }));
         assert_eq!(current.propose(vec![2]).await.unwrap().id.term, current.term());
     };
     let task = first.while_leading(|leader| std::future::ready(_ = sender.send(leader)));

@@ -3,6 +3,7 @@
 //! A replica raises the "replay alarm" if replaying its log does not reproduce the state digest that the members had
 //! agreed on.
 
+use std::assert_matches;
 use std::collections::HashSet;
 use std::io::{Read, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +12,7 @@ use std::sync::{Arc, Mutex};
 use futures_util::future::join_all;
 use kv_service::replica::{
     Application, ApplyError, Block, CompareError, EntryId, ExtraOptions, LogIndex, MemberError, OldVersion,
-    Options, ProposeError, Replica, Simple, SnapshotView, StartError, StateMachine, Term,
+    Options, ProposeError, Replica, ReplicaBuilder, Simple, SnapshotView, StartError, StateMachine, Term,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -20,6 +21,7 @@ use super::TestSite;
 use super::failures::start_alone;
 use super::versions::{start, state, take_snapshot};
 use crate::cluster::{WAIT_TIMEOUT, eventually};
+use crate::replica::builder;
 
 #[derive(Clone, Serialize, Deserialize)]
 struct List<T>(Vec<T>);
@@ -60,21 +62,18 @@ async fn a_binary_with_incompatible_types_cannot_start_join_or_write() {
     old[0].execute(&100).await.unwrap();
     old.pop().unwrap().stop().await.unwrap();
     let refusal = start::<List<i64>>(&site, 2, None).await.err().unwrap();
-    assert!(matches!(refusal, StartError::ChangedTypes { .. }));
+    assert_matches!(refusal, StartError::ChangedTypes { .. });
     assert!(refusal.to_string().contains("`command` was u64, but is now i64; `state[]` was"), "{refusal}");
 
     let _newcomer = start::<List<i64>>(&site, 3, None).await.unwrap();
     let refusal = old[0].add_member(&site.addresses[3]).await;
-    assert!(
-        matches!(&refusal, Err(MemberError::Refused(text)) if text.contains("is now i64")),
-        "{refusal:?}"
-    );
+    assert_matches!(&refusal, Err(MemberError::Refused(text)) if text.contains("is now i64"));
 
     // Without its `types` file, the replica learns the types from the other members.
     std::fs::remove_file(site.dir.path().join("2/types")).unwrap();
     let wrong = start::<List<i64>>(&site, 2, None).await.unwrap();
     assert_eq!(wrong.execute(&1).await, Err(ProposeError::Misread));
-    assert!(matches!(wrong.compared().await, Err(CompareError::Different(_))));
+    assert_matches!(wrong.compared().await, Err(CompareError::Different(_)));
     assert!(wait_for_problem(&old[0], "different types").await.contains(&site.addresses[2]));
     assert_eq!(old[0].execute(&1).await, Ok(()), "the majority keeps working");
 
@@ -126,7 +125,7 @@ async fn an_appended_command_works_when_each_member_has_it() {
     assert_eq!(new[0].execute(&New::Clear).await, Ok(()));
     let _outdated = start::<List<Old>>(&site, 3, None).await.unwrap();
     let refusal = new[0].add_member(&site.addresses[3]).await;
-    assert!(matches!(&refusal, Err(MemberError::Refused(text)) if text.contains("`Clear`")), "{refusal:?}");
+    assert_matches!(&refusal, Err(MemberError::Refused(text)) if text.contains("`Clear`"));
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -173,17 +172,17 @@ async fn a_rule_that_changes_on_all_replicas_is_reported_until_the_old_state_ret
     let new = start_three::<Account<true>>(&site).await;
     for replica in &new {
         let found = replica.compared().await;
-        assert!(matches!(&found, Err(CompareError::Different(text)) if text.contains("agreed")), "{found:?}");
+        assert_matches!(&found, Err(CompareError::Different(text)) if text.contains("agreed"));
     }
     let backup = site.dir.path().join("backup");
     assert!(new[0].save_backup(&backup).await.is_ok(), "no alarm prevents a backup to a new path");
     assert!(new[0].save_backup(&backup).await.is_err(), "the alarm protects the earlier file");
-    new[0].execute(&1).await.unwrap();
+    assert_eq!(new[0].execute(&1).await, Err(ProposeError::Diverged));
     take_snapshot(&new[2]).await;
     stop_all(new).await;
 
     let old = start_three::<Account<false>>(&site).await;
-    assert_eq!(state(&old[0]).await.0, 5001);
+    assert_eq!(state(&old[0]).await.0, 5000);
     assert!(old[0].compared().await.is_err() && old[2].compared().await.is_err());
     let save_backup = |at: usize| old[at].save_backup(site.dir.path().join(format!("backup{at}")));
     assert!(save_backup(0).await.is_ok());
@@ -197,6 +196,24 @@ async fn a_rule_that_changes_on_all_replicas_is_reported_until_the_old_state_ret
         assert_eq!(replica.problem().unwrap().contains("had agreed"), has_wrong_snapshot);
         replica.stop().await.unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rolled_back_replica_answers_its_first_read_although_it_cannot_repeat_the_replay_check() {
+    let site = TestSite::new(3);
+    let mut right = start_three::<Account<false>>(&site).await;
+    right[2].execute(&5000).await.unwrap();
+    assert_eq!(right[2].compared().await, Ok(()));
+    right.pop().unwrap().stop().await.unwrap();
+    let wrong = start::<Account<true>>(&site, 2, None).await.unwrap();
+    assert_eq!(wrong.execute(&1).await, Err(ProposeError::Diverged));
+    wrong.stop().await.unwrap();
+    for _ in 0..200 {
+        join_all((0..50).map(|_| right[0].execute(&1))).await;
+    }
+    join_all(right.iter().map(take_snapshot)).await;
+    let rolled_back = start::<Account<false>>(&site, 2, None).await.unwrap();
+    assert_eq!(state(&rolled_back).await.0, 15_000);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -217,15 +234,17 @@ async fn a_replay_alarm_ends_when_the_state_equals_that_of_a_majority_without_th
     assert_eq!(right[2].compared().await, Ok(()));
     right.pop().unwrap().stop().await.unwrap();
     let wrong = start::<Last<9>>(&site, 2, None).await.unwrap();
-    assert!(matches!(wrong.compared().await, Err(CompareError::Different(_))));
-    wrong.execute(&60).await.unwrap();
+    assert_matches!(wrong.compared().await, Err(CompareError::Different(_)));
+    assert_eq!(wrong.execute(&60).await, Err(ProposeError::Diverged));
+    right[0].execute(&60).await.unwrap();
     take_snapshot(&wrong).await;
     wrong.stop().await.unwrap();
 
     let rolled_back = start::<Last<99>>(&site, 2, None).await.unwrap();
     wait_for_problem(&rolled_back, "different states").await;
-    rolled_back.execute(&70).await.unwrap();
+    right[0].execute(&70).await.unwrap();
     eventually("no problem", async || rolled_back.problem().is_none().then_some(())).await;
+    rolled_back.execute(&80).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -248,8 +267,7 @@ async fn without_the_type_check_a_type_decodes_only_real_data() {
     extra.timeout = WAIT_TIMEOUT;
     extra.log.segment_bytes = 1 << 20;
     extra.check_types = false;
-    let replica =
-        Replica::start_with_extra(options, extra, Simple(List::<Watched>::default())).await.unwrap();
+    let replica = builder(options, extra).start(List::<Watched>::default()).await.unwrap();
     replica.execute(&Watched(6)).await.unwrap();
     assert_eq!(replica.compared().await, Ok(()));
     replica.save_backup(site.dir.path().join("backup")).await.unwrap();
@@ -411,6 +429,7 @@ async fn a_snapshot_whose_view_begins_late_is_refused() {
         .await;
     replica.stop().await.unwrap();
     let options = Options::new(site.dir.path(), site.addresses[0].parse().unwrap(), &site.addresses);
-    let refusal = Replica::start_with(options, Late::default()).await.err().unwrap().to_string();
+    let refusal =
+        ReplicaBuilder::new(options).start_state_machine(Late::default()).await.err().unwrap().to_string();
     assert!(refusal.contains("`freeze` must capture the state"), "{refusal}");
 }

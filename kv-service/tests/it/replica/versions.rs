@@ -2,15 +2,18 @@
 
 mod under_load;
 
+use std::assert_matches;
+
 use kv_service::replica::{
     Application, Consistency, Event, ExtraOptions, MemberError, OldVersion, Options, ProposeError, Replica,
-    Simple, StartError,
+    ReplicaBuilder, Simple, StartError,
 };
 use serde::{Deserialize, Serialize};
 
 use super::TestSite;
 use super::failures::start_alone;
 use crate::cluster::{WAIT_TIMEOUT, eventually};
+use crate::replica::builder;
 
 /// Version 1 accepts each job.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -81,8 +84,7 @@ pub(super) async fn start<A: Application + Default>(
         (site.dir.path().join(at.to_string()), site.addresses[at].parse().expect("an address"));
     let mut extra = ExtraOptions::default();
     (extra.timeout, extra.log.segment_bytes, extra.hold_version) = (WAIT_TIMEOUT, 1 << 20, hold);
-    Replica::start_with_extra(Options::new(dir, address, &site.addresses[..3]), extra, Simple(A::default()))
-        .await
+    builder(Options::new(dir, address, &site.addresses[..3]), extra).start(A::default()).await
 }
 
 pub(super) async fn state<A: Application>(replica: &Replica<Simple<A>>) -> A {
@@ -140,10 +142,10 @@ async fn a_rolling_upgrade_can_return_until_the_version_rises() {
     assert!(new[1].problem().is_none_or(|text| !text.contains("refused")));
     let mut events = new[0].events();
     new[0].node().read_index().await.unwrap();
-    assert!(matches!(events.next().await, Some(Event::State(..))));
+    assert_matches!(events.next().await, Some(Event::State(..)));
     assert_eq!(new[2].execute(&push("a")).await, Ok(false), "the new rule holds on each replica");
     assert_eq!(new[0].execute(&Command::Pause).await, Ok(true));
-    assert!(matches!(events.next().await, Some(Event::Command(_, command)) if command == push("a")));
+    assert_matches!(events.next().await, Some(Event::Command(_, command)) if command == push("a"));
     let expected = New { jobs: vec!["a".to_owned(); 5], is_paused: true };
     for replica in &new {
         assert_eq!(state(replica).await, expected);
@@ -155,10 +157,7 @@ async fn a_rolling_upgrade_can_return_until_the_version_rises() {
     assert!(refusal.contains("uses application version 2, but this binary is at version 1"), "{refusal}");
     let _outdated = start::<Old>(&site, 3, None).await.unwrap();
     let refusal = new[0].add_member(&site.addresses[3]).await;
-    assert!(
-        matches!(&refusal, Err(MemberError::Refused(text)) if text.contains("is at version 1")),
-        "{refusal:?}"
-    );
+    assert_matches!(&refusal, Err(MemberError::Refused(text)) if text.contains("is at version 1"));
     let joined = start::<New>(&site, 4, None).await.unwrap();
     new[0].replace_member(&site.addresses[2], &site.addresses[4]).await.unwrap();
     assert_eq!((joined.version().await, state(&joined).await), (Ok(2), expected));
@@ -231,6 +230,7 @@ async fn a_forgotten_conversion_is_an_error_that_names_the_data() {
     replica.stop().await.unwrap();
     forget_types();
     let options = Options::new(site.dir.path(), site.addresses[0].parse().unwrap(), &site.addresses);
-    let refusal = Replica::start(options, Careless::<u8, 1>::default()).await.err().unwrap().to_string();
+    let refusal =
+        ReplicaBuilder::new(options).start(Careless::<u8, 1>::default()).await.err().unwrap().to_string();
     assert!(refusal.contains("the state in the snapshot does not decode"), "{refusal}");
 }

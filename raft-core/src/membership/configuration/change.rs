@@ -29,10 +29,12 @@ pub enum MemberChange {
     },
 }
 
-/// Options that accompany a list of [`MemberChange`]s.
+/// A change of the membership. A list of [`MemberChange`]s converts into it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct ExtraChange {
+pub struct MembershipChange {
+    /// The members to add, update or remove.
+    pub members: Vec<MemberChange>,
     /// The configuration that the caller based the change on. If a different configuration is in effect, the change fails
     /// with [`ChangeError::Outdated`].
     pub based_on: Option<Arc<Configuration>>,
@@ -40,6 +42,12 @@ pub struct ExtraChange {
     /// predate this field cannot read a configuration with notes, so set notes only once the cluster version guarantees
     /// that no member runs such a binary.
     pub notes: BTreeMap<NodeId, Vec<u8>>,
+}
+
+impl<T: AsRef<[MemberChange]>> From<T> for MembershipChange {
+    fn from(members: T) -> Self {
+        Self { members: members.as_ref().to_vec(), ..Self::default() }
+    }
 }
 
 /// Why a change did not start. The leader has appended nothing to its log.
@@ -123,27 +131,21 @@ pub enum ChangeError {
     /// committed. Retry after a short pause.
     #[error("the leader has not committed an entry of its own term yet")]
     TooEarly,
-    /// The current configuration differs from [`ExtraChange::based_on`]. Recompute the change and retry.
+    /// The current configuration differs from [`MembershipChange::based_on`]. Recompute the change and retry.
     #[error("the membership has changed since this request was prepared")]
     Outdated,
 }
 
 impl Configuration {
-    /// Returns the next configuration for `changes`. If several members change, the next configuration can be
+    /// Returns the next configuration for `change`. If several members change, the next configuration can be
     /// joint. [`after_joint`](Self::after_joint) then returns the configuration that follows the joint one.
     ///
     /// # Errors
     /// [`ChangeError`] if a change is invalid.
-    pub fn changed(&self, changes: &[MemberChange]) -> Result<Self, ChangeError> {
-        self.changed_with(changes, &ExtraChange::default())
-    }
-
-    /// Like [`changed`](Self::changed), with the additional options in [`ExtraChange`].
-    ///
-    /// # Errors
-    /// [`ChangeError`] if a change is invalid.
-    pub fn changed_with(&self, changes: &[MemberChange], extra: &ExtraChange) -> Result<Self, ChangeError> {
-        if extra.based_on.as_deref().is_some_and(|base| base != self) {
+    pub fn changed(&self, change: impl Into<MembershipChange>) -> Result<Self, ChangeError> {
+        let change = change.into();
+        let changes = &change.members;
+        if change.based_on.as_deref().is_some_and(|base| base != self) {
             return Err(ChangeError::Outdated);
         }
         let (found, limit) = (changes.len(), Self::MAX_MEMBERS);
@@ -154,7 +156,7 @@ impl Configuration {
         }
         let requested = self.requested_members(changes)?;
         let mut notes = self.notes.clone();
-        for (&id, note) in &extra.notes {
+        for (&id, note) in &change.notes {
             if !requested.contains_key(&id) {
                 return Err(ChangeError::UnknownMember { id });
             }
@@ -163,7 +165,7 @@ impl Configuration {
             }
             notes.insert(id, note.clone());
         }
-        let notes_unchanged = extra.notes.iter().all(|(id, note)| self.note(*id) == note);
+        let notes_unchanged = change.notes.iter().all(|(id, note)| self.note(*id) == note);
         let old: BTreeMap<NodeId, &Member> = self.members.iter().map(|member| (member.id, member)).collect();
         let removed = old.keys().filter(|id| !requested.contains_key(id)).count();
         let added_or_changed = requested.iter().filter(|(id, member)| old.get(id) != Some(member)).count();

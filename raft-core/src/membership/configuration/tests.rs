@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 
 fn member(id: u64, role: MemberRole) -> Member {
@@ -44,9 +46,9 @@ fn lists_that_break_the_invariant_are_refused() {
     assert_eq!(refused(vec![member(1, MemberRole::Learner)]), ConfigurationError::NoVoter { members: 1 });
     assert_eq!(refused(vec![voter(1), voter(1)]), ConfigurationError::DuplicateId { id: voter(1).id });
     let same_name = Member { name: "n1".to_owned(), ..voter(2) };
-    assert!(matches!(refused(vec![voter(1), same_name]), ConfigurationError::Name { .. }));
+    assert_matches!(refused(vec![voter(1), same_name]), ConfigurationError::Name { .. });
     let no_name = Member { name: String::new(), ..voter(2) };
-    assert!(matches!(refused(vec![voter(1), no_name]), ConfigurationError::Name { .. }));
+    assert_matches!(refused(vec![voter(1), no_name]), ConfigurationError::Name { .. });
 }
 
 #[test]
@@ -74,10 +76,10 @@ fn the_layout_round_trips_and_every_truncation_is_refused() {
     joint().encode(&mut bytes);
     assert_eq!(Configuration::decode(&bytes), Ok(joint()));
     for length in 0..bytes.len() {
-        assert!(matches!(Configuration::decode(&bytes[..length]), Err(ConfigurationError::Truncated { .. })));
+        assert_matches!(Configuration::decode(&bytes[..length]), Err(ConfigurationError::Truncated { .. }));
     }
     bytes.push(0);
-    assert!(matches!(Configuration::decode(&bytes), Err(ConfigurationError::Field { field: "length", .. })));
+    assert_matches!(Configuration::decode(&bytes), Err(ConfigurationError::Field { field: "length", .. }));
     bytes[0] = 9;
     assert_eq!(
         Configuration::decode(&bytes),
@@ -97,33 +99,32 @@ fn the_layout_matches_older_binaries() {
 }
 
 /// Returns a change that sets the note (the opaque application data) of member `id`.
-fn set_note(id: u64, note: &[u8]) -> ExtraChange {
-    ExtraChange { notes: [(NodeId::new(id).unwrap(), note.to_vec())].into(), ..ExtraChange::default() }
+fn set_note(id: u64, note: &[u8]) -> MembershipChange {
+    MembershipChange {
+        notes: [(NodeId::new(id).unwrap(), note.to_vec())].into(),
+        ..MembershipChange::default()
+    }
 }
 
 #[test]
 fn only_a_configuration_with_a_note_has_layout_2() {
     let plain = Configuration::new(1, vec![member(1, MemberRole::Voter)]).unwrap();
-    let with_note = plain.changed_with(&[], &set_note(1, b"ab")).unwrap();
+    let with_note = plain.changed(set_note(1, b"ab")).unwrap();
     let bytes = [&[2], &plain.encoded()[1..], b"\x02\0ab"].concat();
     assert_eq!(with_note.encoded(), bytes);
     assert_eq!(Configuration::decode(&bytes).unwrap(), with_note);
     assert!((0..bytes.len()).all(|length| Configuration::decode(&bytes[..length]).is_err()));
-    assert_eq!(with_note.changed_with(&[], &set_note(1, b"")).unwrap().encoded(), plain.encoded());
+    assert_eq!(with_note.changed(set_note(1, b"")).unwrap().encoded(), plain.encoded());
 }
 
 #[test]
 fn a_note_stays_until_its_member_is_removed() {
     let [one, two, three] = [1, 2, 3].map(|id| member(id, MemberRole::Voter));
     let plain = Configuration::new(1, vec![one.clone(), two.clone()]).unwrap();
-    let first =
-        plain.changed_with(&[], &set_note(1, b"a")).unwrap().changed_with(&[], &set_note(2, b"b")).unwrap();
-    assert_eq!(first.changed_with(&[], &set_note(1, b"a")), Err(ChangeError::Unchanged));
-    assert_eq!(first.changed_with(&[], &set_note(3, b"a")), Err(ChangeError::UnknownMember { id: three.id }));
-    assert_eq!(
-        first.changed_with(&[], &set_note(1, &vec![0; 1 << 16])),
-        Err(ChangeError::BadText { id: one.id })
-    );
+    let first = plain.changed(set_note(1, b"a")).unwrap().changed(set_note(2, b"b")).unwrap();
+    assert_eq!(first.changed(set_note(1, b"a")), Err(ChangeError::Unchanged));
+    assert_eq!(first.changed(set_note(3, b"a")), Err(ChangeError::UnknownMember { id: three.id }));
+    assert_eq!(first.changed(set_note(1, &vec![0; 1 << 16])), Err(ChangeError::BadText { id: one.id }));
     let last =
         first.changed(&[MemberChange::Remove(two.id), MemberChange::Put(three)]).unwrap().after_joint();
     assert_eq!((last.note(one.id), last.note(two.id)), (&b"a"[..], &[][..]));
@@ -132,7 +133,7 @@ fn a_note_stays_until_its_member_is_removed() {
 #[test]
 fn only_one_of_two_changes_with_the_same_base_succeeds() {
     let base = Configuration::new(1, vec![member(1, MemberRole::Voter)]).unwrap();
-    let change = |note| ExtraChange { based_on: Some(base.clone().into()), ..set_note(1, note) };
-    let next = base.changed_with(&[], &change(b"a")).unwrap();
-    assert_eq!(next.changed_with(&[], &change(b"b")), Err(ChangeError::Outdated));
+    let change = |note| MembershipChange { based_on: Some(base.clone().into()), ..set_note(1, note) };
+    let next = base.changed(change(b"a")).unwrap();
+    assert_eq!(next.changed(change(b"b")), Err(ChangeError::Outdated));
 }

@@ -13,11 +13,15 @@
 //! quorum that confirms them. Because the request may have been delayed, it cannot confirm other reads or extend the
 //! lease. See ADR 0042.
 
+use smallvec::SmallVec;
+
 use crate::error::ReadError;
 use crate::raft::leader::Leader;
+use crate::raft::leader::rounds::overlap_delay;
 use crate::raft::message::ReadProof;
 use crate::raft::server::Server;
 use crate::raft::server::reader::{MAX_WAITING_READS, Reader};
+use crate::types::NodeId;
 
 impl Leader {
     pub(in crate::raft) fn on_read(&mut self, server: &mut Server, reader: Reader, proof: ReadProof) {
@@ -41,6 +45,47 @@ impl Leader {
         // Enforces invariant `lease`.
         let lease_start = self.quorum_value(server, server.now, |progress| progress.promised_at);
         !self.lease_disabled && server.now < lease_start + lease.duration(server.options.election_timeout)
+    }
+
+    /// Sends the heartbeats of the next read round, if one is due.
+    pub(super) fn send_read_round(&mut self, server: &mut Server) {
+        if !self.reads.is_round_due(server.now) {
+            return;
+        }
+        let nearest =
+            self.reads.basis_for_partial_round().and_then(|round| self.nearest_quorum(server, round));
+        self.reads.begin_round(server.now, server.options.heartbeat_interval, nearest.is_some());
+        let Some(nearest) = nearest else { return self.send_heartbeats(server) };
+        let heartbeat = self.heartbeat(server);
+        for (to, progress) in self.progress.iter_mut().filter(|(to, _)| nearest.contains(to)) {
+            progress.knows_commit = true;
+            server.send(to, heartbeat.clone());
+        }
+    }
+
+    /// Returns the fewest peers that form a quorum with this node, among those that have answered `round`. Prefers short
+    /// round trips, and needs them to end well before the next round would begin.
+    fn nearest_quorum(&self, server: &Server, round: u64) -> Option<SmallVec<NodeId, 4>> {
+        let quorum = server.configuration()?.quorum();
+        let limit = overlap_delay(server.options.heartbeat_interval) / 2;
+        let mut candidates: SmallVec<_, 4> = SmallVec::new();
+        for (id, progress) in self.progress.iter() {
+            if let Some(round_trip) = progress.round_trip.filter(|time| !time.is_zero() && *time <= limit)
+                && progress.read_seq >= round
+                && quorum.contains(id)
+            {
+                candidates.push((round_trip, id));
+            }
+        }
+        candidates.sort_unstable();
+        let mut nearest = SmallVec::new();
+        for (_, id) in candidates {
+            nearest.push(id);
+            if quorum.agrees(|voter| voter == server.id || nearest.contains(&voter)) {
+                return Some(nearest);
+            }
+        }
+        None
     }
 
     /// Answers the reads for which a quorum has confirmed that this node still leads.

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use crate::block::EntryKind;
 use crate::error::ProposeError;
 use crate::membership::configuration::{
-    ChangeError, Configuration, ExtraChange, Member, MemberChange, MemberRole,
+    ChangeError, Configuration, Member, MemberChange, MemberRole, MembershipChange,
 };
 use crate::raft::leader::Leader;
 use crate::raft::leader::progress::{CatchUp, Progress};
@@ -26,8 +26,7 @@ impl Leader {
     pub(in crate::raft) fn change_members(
         &mut self,
         server: &mut Server,
-        changes: &[MemberChange],
-        extra: &ExtraChange,
+        change: MembershipChange,
     ) -> Result<EntryId, ProposeError> {
         if let Some(transfer) = self.transfer {
             return Err(ProposeError::Transferring { to: transfer.to });
@@ -43,7 +42,7 @@ impl Leader {
         if index > server.commit_index || latest.is_joint() {
             return Err(ProposeError::Change(ChangeError::InProgress { index }));
         }
-        let next = latest.changed_with(changes, extra).map_err(ProposeError::Change)?;
+        let next = latest.changed(change).map_err(ProposeError::Change)?;
         let (found, limit) = (next.encoded().len(), server.options.max_entry_bytes);
         if found > limit {
             return Err(ProposeError::Change(ChangeError::TooLarge { found, limit }));

@@ -36,7 +36,7 @@ enum Next {
 impl Leader {
     /// Sends each peer as many entries as the limits on in-flight messages and bytes allow.
     pub(super) fn replicate(&mut self, server: &mut Server) {
-        let peers: smallvec::SmallVec<[NodeId; 8]> = self.progress.ids().collect();
+        let peers: smallvec::SmallVec<NodeId, 8> = self.progress.ids().collect();
         for peer in peers {
             loop {
                 match self.next_action(server, peer) {

@@ -8,6 +8,9 @@
 //! A new round waits for the previous one to finish, so the message count does not grow with the number of reads. After
 //! a short wait it starts anyway, so a read on a slow network takes little more than one round trip.
 //!
+//! A round for a single read is *partial* on a fast network: only the nearest quorum gets it, which halves its cost. If
+//! that quorum has not answered after the same short wait, a round to all peers follows.
+//!
 //! Invariant (read-after-own-commit): a read gets its index only after an entry of the leader's own term is
 //! committed. Before that commit, the leader may not know which entries are committed. So the read waits
 //! without an index: it is *parked*. `[Raft §8]`
@@ -25,6 +28,11 @@ use crate::types::LogIndex;
 /// Maximum number of overlapping rounds started per heartbeat interval (one every 5 ms by default).
 const ROUNDS_PER_HEARTBEAT: u32 = 20;
 
+/// How long the next round waits for the previous one.
+pub(super) fn overlap_delay(heartbeat_interval: Duration) -> Duration {
+    heartbeat_interval / ROUNDS_PER_HEARTBEAT
+}
+
 /// A leader's pending reads.
 #[derive(Clone, Debug, Default)]
 pub(in crate::raft) struct ReadRounds {
@@ -35,8 +43,10 @@ pub(in crate::raft) struct ReadRounds {
     waiting: VecDeque<WaitingRead>,
     /// The round number sent in outgoing messages. Starts at 0.
     round: u64,
-    /// The latest round for which heartbeats were broadcast to all peers.
+    /// The latest round for which heartbeats were sent.
     broadcast_round: u64,
+    /// Whether round `broadcast_round` has left out some peers.
+    is_partial: bool,
     /// When a new round may start even if round `broadcast_round` is still unconfirmed.
     overlap_at: Time,
     /// The number of the newest heartbeat round that a quorum has answered.
@@ -89,18 +99,24 @@ impl ReadRounds {
 
     /// The earliest time for the next round. `None` if no read waits for one.
     pub(super) fn next_round_at(&self) -> Option<Time> {
-        self.waiting.back().filter(|read| read.round > self.broadcast_round)?;
+        self.waiting.back().filter(|read| self.is_partial || read.round > self.broadcast_round)?;
         if self.confirmed >= self.broadcast_round { Some(Time::ZERO) } else { Some(self.overlap_at) }
     }
 
-    /// Begins a new round if one is due, and returns whether the caller must send its heartbeats.
-    pub(super) fn begin_round(&mut self, now: Time, heartbeat_interval: Duration) -> bool {
-        if self.next_round_at().is_none_or(|at| now < at) {
-            return false;
-        }
+    /// Returns the previous round, if the next one may be partial. Its peers must have answered that round.
+    pub(super) fn basis_for_partial_round(&self) -> Option<u64> {
+        (self.waiting.len() == 1 && self.confirmed >= self.broadcast_round).then_some(self.broadcast_round)
+    }
+
+    pub(super) fn is_round_due(&self, now: Time) -> bool {
+        self.next_round_at().is_some_and(|at| now >= at)
+    }
+
+    /// Begins a new round, whose heartbeats the caller must send.
+    pub(super) fn begin_round(&mut self, now: Time, heartbeat_interval: Duration, is_partial: bool) {
         self.broadcast_round = self.next_read_seq();
-        self.overlap_at = now + heartbeat_interval / ROUNDS_PER_HEARTBEAT;
-        true
+        self.is_partial = is_partial;
+        self.overlap_at = now + overlap_delay(heartbeat_interval);
     }
 
     /// Records that a quorum has answered the heartbeat round `round`. Removes and returns the reads that
@@ -128,6 +144,14 @@ mod tests {
         Reader::Local(Ticket(number))
     }
 
+    fn begin_due_round(reads: &mut ReadRounds) -> bool {
+        let is_due = reads.is_round_due(Time::ZERO);
+        if is_due {
+            reads.begin_round(Time::ZERO, HEARTBEAT, false);
+        }
+        is_due
+    }
+
     fn confirmed(reads: &mut ReadRounds, round: u64) -> Vec<(u64, u64)> {
         let number = |reader| match reader {
             Reader::Local(Ticket(number)) => number,
@@ -140,14 +164,14 @@ mod tests {
     fn a_read_is_confirmed_only_by_a_round_that_began_after_it() {
         let mut reads = ReadRounds::default();
         reads.push(read(1), Some(LogIndex(5)));
-        assert!(reads.begin_round(Time::ZERO, HEARTBEAT));
+        assert!(begin_due_round(&mut reads));
         reads.push(read(2), Some(LogIndex(6)));
-        assert!(!reads.begin_round(Time::ZERO, HEARTBEAT), "the first round has just begun");
+        assert!(!begin_due_round(&mut reads), "the first round has just begun");
         assert_eq!(confirmed(&mut reads, 1), [(1, 5)]);
-        assert!(reads.begin_round(Time::ZERO, HEARTBEAT));
+        assert!(begin_due_round(&mut reads));
         assert_eq!(confirmed(&mut reads, 1), []);
         assert_eq!(confirmed(&mut reads, 2), [(2, 6)]);
-        assert!(!reads.begin_round(Time::ZERO, HEARTBEAT));
+        assert!(!begin_due_round(&mut reads));
     }
 
     #[test]
@@ -155,7 +179,7 @@ mod tests {
         let mut reads = ReadRounds::default();
         reads.push(read(1), Some(LogIndex(5)));
         assert_eq!(confirmed(&mut reads, 99), []);
-        assert!(reads.begin_round(Time::ZERO, HEARTBEAT));
+        assert!(begin_due_round(&mut reads));
         assert_eq!(confirmed(&mut reads, 1), [(1, 5)]);
     }
 
@@ -163,9 +187,9 @@ mod tests {
     fn a_parked_read_gets_the_first_commit_index_of_the_term() {
         let mut reads = ReadRounds::default();
         reads.push(read(1), None);
-        assert!(!reads.begin_round(Time::ZERO, HEARTBEAT));
+        assert!(!begin_due_round(&mut reads));
         reads.unpark(LogIndex(8));
-        assert!(reads.begin_round(Time::ZERO, HEARTBEAT));
+        assert!(begin_due_round(&mut reads));
         assert_eq!(confirmed(&mut reads, 1), [(1, 8)]);
     }
 }

@@ -9,7 +9,9 @@ mod members;
 mod messages;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::apply_history::ApplyHistory;
 use super::index_of;
@@ -21,7 +23,6 @@ use crate::raft::log::terms::LogTerms;
 use crate::raft::{Raft, RoleName};
 use crate::snapshot::SnapshotInfo;
 use crate::storage::{Recovered, SnapshotStore as _, VoteFloor, Write};
-use crate::testing::lock;
 use crate::testing::rules::durability::{Sender as _, check_applied, not_durable};
 use crate::testing::rules::history::SafetyHistory;
 use crate::testing::rules::quorum::{check_commit, is_quorum};
@@ -79,7 +80,7 @@ struct CheckerView {
 
 impl Checker {
     pub(in crate::testing) fn apply_history(&self) -> MutexGuard<'_, ApplyHistory> {
-        lock(&self.apply_history)
+        self.apply_history.lock()
     }
 
     /// Checks the disk of a node that has just started, and rebuilds its [`CheckerView`] from the disk.

@@ -5,7 +5,9 @@
 //! tickets to commands, and checks the entries that each state machine applies.
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::Command;
 use super::application::REFUSED;
@@ -15,7 +17,7 @@ use crate::raft::input::Ticket;
 use crate::snapshot::SnapshotView;
 use crate::state_machine::{ApplyError, LONG_COST, StateMachine};
 use crate::testing::hash::TraceHash;
-use crate::testing::{lock, single_entry_block};
+use crate::testing::single_entry_block;
 use crate::types::{EntryId, LogIndex};
 
 pub(super) struct SimMachine {
@@ -49,7 +51,7 @@ impl SimMachine {
     /// Loads the state from `disk`, and saves future states there.
     pub(super) fn open(&mut self, disk: &StateDisk) -> Result<(), ApplyError> {
         self.disk = Some(Arc::clone(disk));
-        let (applied, bytes) = &*lock(disk);
+        let (applied, bytes) = &*disk.lock();
         if *applied == EntryId::ZERO { Ok(()) } else { self.restore(&mut &bytes[..]) }
     }
 
@@ -59,7 +61,7 @@ impl SimMachine {
         let Some(disk) = self.disk.as_ref().filter(|_| self.state.is_multiple_of(3)) else { return Ok(()) };
         let mut bytes = Vec::new();
         self.freeze().write_to(&mut bytes)?;
-        *lock(disk) = (applied, bytes);
+        *disk.lock() = (applied, bytes);
         Ok(())
     }
 
@@ -103,7 +105,7 @@ impl StateMachine for SimMachine {
         }
         let mut app_replies = app_replies.into_iter();
         let history = Arc::clone(&self.history);
-        let mut history = lock(&history);
+        let mut history = history.lock();
         for entry in batch.iter().flat_map(Block::entries) {
             let (ticket, _) = split_ticket(&entry);
             let EntryRef { id, kind, crc, .. } = entry;
@@ -120,7 +122,7 @@ impl StateMachine for SimMachine {
     }
 
     fn durably_applied(&self) -> Option<EntryId> {
-        self.disk.as_ref().map(|disk| lock(disk).0)
+        self.disk.as_ref().map(|disk| disk.lock().0)
     }
 
     /// Reports about one in 32 entries as expensive, so that nodes often apply entries in the background.
@@ -205,7 +207,7 @@ mod tests {
         let command = |number: u64| {
             let seq = if number.is_multiple_of(7) { number / 2 } else { number } as u32;
             let command = Command { client: (1 + number % 3) as u16, seq, ..Command::default() };
-            history.lock().unwrap().proposal(Ticket(number)).command = command;
+            history.lock().proposal(Ticket(number)).command = command;
             number.to_le_bytes().to_vec()
         };
         let fresh = || SimMachine::new(None, Arc::clone(&history));

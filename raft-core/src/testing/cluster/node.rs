@@ -3,7 +3,9 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::error::Error;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::action::{Action, Loss};
 use super::clock::Clock;
@@ -17,7 +19,6 @@ use crate::membership::configuration::{Configuration, MemberChange};
 use crate::raft::input::Ticket;
 use crate::raft::message::ReadProof;
 use crate::raft::{Raft, RoleName};
-use crate::testing::lock;
 use crate::testing::rules::durability::Sender as _;
 use crate::testing::sim_log::{LogImage, SimLog};
 use crate::testing::sim_snapshots::{SimSnapshots, SnapshotImage};
@@ -113,12 +114,12 @@ impl SimNode {
         let (push_log, push_snapshot) = (Arc::clone(&events), Arc::clone(&events));
         let snapshot_image = std::mem::take(&mut self.snapshot_image);
         let snapshot_last = snapshot_image.latest().map_or(EntryId::ZERO, |file| file.info.meta.last);
-        let sink = Arc::new(move |event| lock(&push_snapshot).push_back(Event::Snapshot(event)));
+        let sink = Arc::new(move |event| push_snapshot.lock().push_back(Event::Snapshot(event)));
         let (queue, _) = SimSnapshots::open(snapshot_image, sink);
         let mut image = std::mem::take(&mut self.log_image);
         image.start_after(snapshot_last);
         let real_recovered = self.real.as_ref().map(|real| real.recovered(&mut image)).transpose()?;
-        let sink = Arc::new(move |event| lock(&push_log).push_back(Event::Log(event)));
+        let sink = Arc::new(move |event| push_log.lock().push_back(Event::Log(event)));
         let (log, recovered) = SimLog::open(image, sink);
         let transport = NodeTransport::default();
         log.share_fuse(&transport.fuse);
@@ -349,7 +350,7 @@ impl Running {
     pub(super) fn flush(&mut self, now: Time) -> u64 {
         let mut count = 0;
         loop {
-            let event = lock(&self.events).pop_front();
+            let event = self.events.lock().pop_front();
             let Some(event) = event else { break };
             self.driver.handle(now, event);
             count += 1;

@@ -8,14 +8,15 @@
 //! must recover a state that the contract of [`LogStore`] allows.
 
 use std::io::{self, Read};
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver};
-use std::sync::{Arc, Mutex};
+
+use parking_lot::Mutex;
 
 use super::action::{Action, Loss};
 use crate::snapshot::{ChunkSink, ChunkSource, SnapshotInfo, SnapshotMeta, SnapshotOffer, SnapshotView};
 use crate::storage::{LogEvent, LogStore, Recovered, Sink, SnapshotEvent, SnapshotStore, StoreError, Write};
 use crate::testing::dice::Dice;
-use crate::testing::lock;
 use crate::testing::sim_fs::{PowerLoss, SimFs};
 use crate::testing::sim_log::{LogImage, SimLog, Survivors};
 use crate::testing::sim_snapshots::{Job, SimSnapshots};
@@ -103,7 +104,7 @@ impl RealStores {
     pub(super) fn recovered(&self, image: &mut LogImage) -> Result<Recovered, StoreError> {
         image.start_after(self.newest_snapshot());
         let found =
-            lock(&self.0).stores.as_ref().map(|stores| stores.recovered.clone()).map_err(Arc::clone)?;
+            self.0.lock().stores.as_ref().map(|stores| stores.recovered.clone()).map_err(Arc::clone)?;
         if image.matches_recovered(&found) {
             return Ok(found);
         }
@@ -113,12 +114,12 @@ impl RealStores {
     }
 
     pub(super) fn newest_snapshot(&self) -> EntryId {
-        lock(&self.0).newest_snapshot()
+        self.0.lock().newest_snapshot()
     }
 
     /// Performs an action on the log disk. `queue` holds the driver's pending writes and reads.
     pub(super) fn perform_log_action(&self, queue: &SimLog, action: &Action) {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         match *action {
             Action::Sync(writes) => state.submit(queue, writes),
             Action::AnswerReads => {
@@ -143,13 +144,13 @@ impl RealStores {
     }
 
     pub(super) fn is_blocked_on_full_disk(&self, queue: &SimLog) -> bool {
-        queue.pending_writes() > queue.with_writes_after(lock(&self.0).submitted, |newer| newer.len())
+        queue.pending_writes() > queue.with_writes_after(self.0.lock().submitted, |newer| newer.len())
     }
 
     /// Flips a bit in every copy of `payload` on the log disk. `queue` is the node's log, or `None` if the node is
     /// down. Returns `false` if the disk does not contain `payload`, or if a disk has failed or filled up.
     pub(super) fn corrupt_payload(&self, queue: Option<&SimLog>, payload: &[u8]) -> bool {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         if state.had_disk_fault {
             return false;
         }
@@ -166,7 +167,7 @@ impl RealStores {
     /// Flips a bit in the newest snapshot of a node that is down. Finds the file by searching the disk for
     /// the index and term of the snapshot's last entry.
     pub(super) fn corrupt_snapshot(&self) {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         let EntryId { index, term } = state.newest_snapshot();
         state.disks.snapshots.damage([index.0, term.0].map(u64::to_le_bytes).as_flattened());
         state.restart(SurvivingWrites::Cache);
@@ -175,7 +176,7 @@ impl RealStores {
 
     /// Runs a snapshot job. If `fails` is set, one of the next four disk operations fails.
     pub(super) fn run_snapshot_job(&self, job: Job, fails: bool) -> SnapshotEvent {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         if fails {
             state.had_disk_fault = true;
             let at = state.disks.snapshots.operations() + state.dice.below(4);
@@ -191,7 +192,7 @@ impl RealStores {
     /// Simulates a power failure and the recovery of the stores. The power failure can interrupt a write.
     /// Returns the log after the recovery.
     pub(super) fn crash(&self, queue: &SimLog, jobs: &SimSnapshots, loss: Loss) -> LogImage {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         if loss.log != Survivors::default() {
             state.submit(queue, loss.log.writes.saturating_add(1));
             let at = state.disks.log.operations() + state.dice.below(10);
@@ -330,7 +331,7 @@ pub(super) struct NodeSnapshots {
 impl NodeSnapshots {
     fn with_store<T>(&self, f: impl FnOnce(&mut dyn SnapshotStore) -> T) -> T {
         let Some(real) = &self.real else { return f(&mut self.queue.clone()) };
-        f(lock(&real.0).stores.as_mut().expect("a node starts only with open stores").snapshots.store())
+        f(real.0.lock().stores.as_mut().expect("a node starts only with open stores").snapshots.store())
     }
 }
 

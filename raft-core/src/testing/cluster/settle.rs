@@ -8,7 +8,6 @@ use super::{Cluster, OPERATOR_BIT, Response, Rule, Sent, Violation, index_of, ob
 use crate::driver::{Applied, Event, Outcome};
 use crate::error::{Halt, ProposeError, ReadError};
 use crate::snapshot::{ChunkSource, SnapshotOffer};
-use crate::testing::lock;
 use crate::testing::rules::{halted, name};
 use crate::transport::{TransferId, TransportEvent};
 use crate::types::NodeId;
@@ -110,7 +109,7 @@ impl Cluster {
             // A transfer to this peer is in progress, so queue a failure event for the new transfer.
             let event = TransportEvent::SnapshotSent { to, info: offer.info, complete: false };
             if let Some(running) = &self.nodes[from].running {
-                lock(&running.events).push_back(Event::Transport(event));
+                running.events.lock().push_back(Event::Transport(event));
             }
             return;
         }

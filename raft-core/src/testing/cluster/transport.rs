@@ -1,12 +1,13 @@
 //! The transport of a simulated node.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::membership::configuration::Configuration;
 use crate::raft::message::Message;
 use crate::snapshot::{ChunkSink, ChunkSource, SnapshotOffer};
 use crate::testing::fuse::Fuse;
-use crate::testing::lock;
 use crate::transport::{SendError, TransferId, Transport};
 use crate::types::{ClusterId, NodeId};
 
@@ -29,12 +30,12 @@ pub(super) struct NodeTransport {
 impl NodeTransport {
     fn push(&self, outgoing: Outgoing) {
         if self.fuse.try_consume() {
-            lock(&self.outgoing).push(outgoing);
+            self.outgoing.lock().push(outgoing);
         }
     }
 
     pub(super) fn take(&self) -> Vec<Outgoing> {
-        std::mem::take(&mut lock(&self.outgoing))
+        std::mem::take(&mut self.outgoing.lock())
     }
 }
 

@@ -20,7 +20,7 @@ use crate::testing::cluster::{index_of, initial_configuration, log_image, member
 use crate::testing::rules::{Violation, catch_panic};
 use crate::types::{HardState, Term};
 
-type Sent = SmallVec<[u32; 4]>;
+type Sent = SmallVec<u32, 4>;
 
 /// The result of an event on a node: the ids of its next state and of the messages that it sends.
 #[derive(Clone, Debug)]
@@ -274,7 +274,7 @@ impl Model {
     pub(super) fn fingerprint(&self, state: &State) -> u64 {
         // For each permutation of the node ids, sum the fingerprints of the state's parts, then take the smallest sum.
         // The order of the parts does not matter, because each part's fingerprint already includes its node ids.
-        let mut sums = SmallVec::<[u64; 6]>::from_slice(self.histories.fingerprints(state.history));
+        let mut sums = SmallVec::<u64, 6>::from(self.histories.fingerprints(state.history));
         let sums = &mut sums[..];
         let mut add = |fingerprints: &[u64]| {
             sums.iter_mut()

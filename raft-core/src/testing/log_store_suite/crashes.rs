@@ -3,11 +3,11 @@
 
 use super::script::{append, block, scripts, with_vote};
 use super::session::Session;
-use super::{CheckResult, LogHarness, LogSentence};
+use super::{CheckResult, LogHarness, LogRule};
 use crate::testing::suite::{Crash, for_each_crash_point};
 
 /// Runs the crash checks. Returns the requirements that were skipped because the harness cannot test them.
-pub(super) fn check<H: LogHarness>(new_harness: &mut impl FnMut() -> H) -> CheckResult<Vec<LogSentence>> {
+pub(super) fn check<H: LogHarness>(new_harness: &mut impl FnMut() -> H) -> CheckResult<Vec<LogRule>> {
     for (name, groups) in scripts() {
         let can_crash = for_each_crash_point(|crash| {
             let mut session = Session::open(format!("{name}: {crash}"), new_harness())?;
@@ -20,7 +20,7 @@ pub(super) fn check<H: LogHarness>(new_harness: &mut impl FnMut() -> H) -> Check
             Ok(Some(all_durable))
         })?;
         if !can_crash {
-            return Ok(vec![LogSentence::Durable, LogSentence::HardStateFirst, LogSentence::Prefix]);
+            return Ok(vec![LogRule::Durable, LogRule::HardStateFirst, LogRule::Prefix]);
         }
     }
     Ok(Vec::new())

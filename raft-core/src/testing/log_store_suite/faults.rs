@@ -2,19 +2,19 @@
 
 use super::script::{append, block, fill, payload, truncate, with_vote};
 use super::session::Session;
-use super::{CheckResult, LogHarness, LogSentence};
+use super::{CheckResult, LogHarness, LogRule};
 use crate::storage::{LogEvent, ReadFailure, Recovered};
 use crate::testing::suite::Crash;
 use crate::types::LogIndex;
 
 /// Runs the fault checks. Returns the requirements that were skipped because the harness cannot test them.
-pub(super) fn check<H: LogHarness>(new_harness: &mut impl FnMut() -> H) -> CheckResult<Vec<LogSentence>> {
+pub(super) fn check<H: LogHarness>(new_harness: &mut impl FnMut() -> H) -> CheckResult<Vec<LogRule>> {
     let mut skipped = Vec::new();
     if !failed_sync(Session::open("a failed sync", new_harness())?)? {
-        skipped.push(LogSentence::Poisoned);
+        skipped.push(LogRule::Poisoned);
     }
     if new_harness().damage(b"no such payload").is_none() {
-        skipped.extend([LogSentence::Verified, LogSentence::Damage, LogSentence::Fills]);
+        skipped.extend([LogRule::Verified, LogRule::Damage, LogRule::Fills]);
         return Ok(skipped);
     }
     for index in [1, 5, 8] {
@@ -38,14 +38,14 @@ fn failed_sync<H: LogHarness>(mut session: Session<H>) -> CheckResult<bool> {
         session.queued.len()
     );
     let has_failed = matches!(events[..], [LogEvent::Failed(_)]);
-    session.check.require(has_failed && session.queued.len() == 2, LogSentence::Poisoned, message)?;
+    session.check.require(has_failed && session.queued.len() == 2, LogRule::Poisoned, message)?;
     session.submit(append([block(2, 12, 12)]));
     let events = session.run()?;
     let message = format!(
         "after Failed, the store reported {events:?}, with {} writes still pending",
         session.queued.len()
     );
-    session.check.require(events.is_empty() && session.queued.len() == 3, LogSentence::Poisoned, message)?;
+    session.check.require(events.is_empty() && session.queued.len() == 3, LogRule::Poisoned, message)?;
     session.crash(Crash::POWER_CUT)?;
     Ok(true)
 }
@@ -62,8 +62,8 @@ fn corrupt_entry<H: LogHarness>(mut session: Session<H>, index: u64) -> CheckRes
     session.close();
     let corrupted = session.harness.damage(&payload(1, index)).is_some_and(|copies| copies > 0);
     let message = "cannot find the payload of a durable entry on the storage medium";
-    session.check.require(corrupted, LogSentence::Verified, message)?;
-    let recovered = session.open_store(LogSentence::Damage)?;
+    session.check.require(corrupted, LogRule::Verified, message)?;
+    let recovered = session.open_store(LogRule::Damage)?;
     let corrupt_index = LogIndex(index);
     let damaged = recovered.damaged.iter().filter(|reported| **reported != corrupt_index).copied().collect();
     session.expect_recovered(&Recovered { damaged, ..recovered })?;
@@ -77,7 +77,7 @@ fn corrupt_entry<H: LogHarness>(mut session: Session<H>, index: u64) -> CheckRes
             Ok(blocks) if blocks.iter().all(|block| block.verify().is_ok()) => {}
             other => {
                 let message = format!("read {request:?} over damaged entry {index} returned {other:?}");
-                return Err(session.check.failure(LogSentence::Verified, message));
+                return Err(session.check.failure(LogRule::Verified, message));
             }
         }
     }
@@ -93,16 +93,16 @@ fn repair<H: LogHarness>(mut session: Session<H>, index: u64) -> CheckResult {
     session.submit(append([block(1, 21, 22)]));
     let events = session.run()?;
     let message = format!("repairing entry {index} produced the events {events:?}");
-    session.check.require(events.is_empty() && session.queued.is_empty(), LogSentence::Fills, message)?;
+    session.check.require(events.is_empty() && session.queued.is_empty(), LogRule::Fills, message)?;
     expect_repaired(&mut session, index, 22)?;
     session.write(truncate(21, [block(1, 21, 25)]))?;
     session.close();
-    let recovered = session.open_store(LogSentence::Fills)?;
+    let recovered = session.open_store(LogRule::Fills)?;
     let message = format!(
         "entry {index} was repaired, but the reopened store reports {:?} as corrupt",
         recovered.damaged
     );
-    session.check.require(recovered.damaged.is_empty(), LogSentence::Fills, message)?;
+    session.check.require(recovered.damaged.is_empty(), LogRule::Fills, message)?;
     session.expect_recovered(&recovered)?;
     expect_repaired(&mut session, index, 25)?;
     session.submit(truncate(index, []));
@@ -115,6 +115,6 @@ fn expect_repaired<H: LogHarness>(session: &mut Session<H>, index: u64, last: u6
     let read = session.expect_read(1, last, usize::MAX);
     read.map_err(|failure| {
         let message = format!("after repairing entry {index}, {}", failure.found);
-        session.check.failure(LogSentence::Fills, message)
+        session.check.failure(LogRule::Fills, message)
     })
 }

@@ -2,7 +2,7 @@
 
 use super::script::{append, block, vote, with_vote};
 use super::session::Session;
-use super::{CheckResult, LogHarness, LogSentence};
+use super::{CheckResult, LogHarness, LogRule};
 use crate::storage::LogEvent;
 use crate::testing::suite::Crash;
 
@@ -10,9 +10,9 @@ use crate::testing::suite::Crash;
 const WRITES: u64 = 60;
 
 /// Tests the store on a full disk. Returns the skipped requirements if the harness cannot fill a disk.
-pub(super) fn check<H: LogHarness>(new_harness: &mut impl FnMut() -> H) -> CheckResult<Vec<LogSentence>> {
+pub(super) fn check<H: LogHarness>(new_harness: &mut impl FnMut() -> H) -> CheckResult<Vec<LogRule>> {
     if !new_harness().set_full(false) {
-        return Ok(vec![LogSentence::Full]);
+        return Ok(vec![LogRule::Full]);
     }
     let mut with_entries = |name: &str| {
         let mut session = Session::open(name, new_harness())?;
@@ -34,13 +34,9 @@ fn fill_up<H: LogHarness>(session: &mut Session<H>) -> CheckResult {
         session.submit(append([block(1, first, first + 9)]));
         let other_events = session.run()?;
         let message = format!("unexpected events on a full disk: {other_events:?}");
-        session.check.require(other_events.is_empty(), LogSentence::Full, message)?;
+        session.check.require(other_events.is_empty(), LogRule::Full, message)?;
         let message = "writes are blocked, but the store has not reported a full disk";
-        session.check.require(
-            session.queued.is_empty() || session.reports_full,
-            LogSentence::Full,
-            message,
-        )?;
+        session.check.require(session.queued.is_empty() || session.reports_full, LogRule::Full, message)?;
     }
     session.expect_contents()
 }
@@ -50,7 +46,7 @@ fn free_disk_space<H: LogHarness>(session: &mut Session<H>) -> CheckResult {
     session.harness.set_full(false);
     session.settle()?;
     let message = "the disk has free space again, but the store still reports a full disk";
-    session.check.require(!session.reports_full, LogSentence::Full, message)?;
+    session.check.require(!session.reports_full, LogRule::Full, message)?;
     session.expect_contents()
 }
 
@@ -70,7 +66,7 @@ fn votes_do_not_wait<H: LogHarness>(mut session: Session<H>) -> CheckResult {
         if !session.queued.is_empty() || other_events.iter().any(|event| matches!(event, LogEvent::Failed(_)))
         {
             let message = format!("the vote of term {term} is not durable");
-            return Err(session.check.failure(LogSentence::Full, message));
+            return Err(session.check.failure(LogRule::Full, message));
         }
     }
     free_disk_space(&mut session)

@@ -2,7 +2,7 @@
 
 use super::script::{append, block, configuration_block, reset, truncate, two_term_block, with_vote};
 use super::session::Session;
-use super::{CheckResult, LogHarness, LogSentence};
+use super::{CheckResult, LogHarness, LogRule};
 use crate::block::Block;
 use crate::types::{EntryId, LogIndex, Term};
 
@@ -43,7 +43,7 @@ fn race_with_truncation<H: LogHarness>(mut session: Session<H>) -> CheckResult {
     let known = entries.iter().all(|entry| all.contains(entry));
     let ids: Vec<_> = entries.iter().map(|entry| entry.id.to_string()).collect();
     let message = format!("the read returned entries {ids:?}");
-    session.check.require(entries.len() >= 5 && contiguous && known, LogSentence::Reads, message)?;
+    session.check.require(entries.len() >= 5 && contiguous && known, LogRule::Reads, message)?;
     session.settle()?;
     session.expect_contents()?;
     session.expect_read(6, 9, usize::MAX)

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use super::{CheckResult, LogHarness, LogSentence};
+use super::{CheckResult, LogHarness, LogRule};
 use crate::block::Block;
 use crate::snapshot::SnapshotMeta;
 use crate::storage::{LogEvent, LogStore, ReadFailure, ReadRequest, Recovered, Write};
@@ -49,7 +49,7 @@ impl<H: LogHarness> Session<H> {
             last_durable: WriteId(0),
             last_read: 0,
         };
-        let recovered = session.open_store(LogSentence::Recovered)?;
+        let recovered = session.open_store(LogRule::Recovered)?;
         session.expect_recovered(&recovered)?;
         Ok(session)
     }
@@ -95,8 +95,8 @@ impl<H: LogHarness> Session<H> {
         let others = self.run()?;
         if let Some(event) = others.first() {
             let requirement = match event {
-                LogEvent::Failed(_) => LogSentence::Poisoned,
-                _ => LogSentence::Reads,
+                LogEvent::Failed(_) => LogRule::Poisoned,
+                _ => LogRule::Reads,
             };
             return Err(self
                 .check
@@ -104,7 +104,7 @@ impl<H: LogHarness> Session<H> {
         }
         let Some(write) = self.queued.front() else { return Ok(()) };
         let message = format!("the store went idle without reporting write {:?} as durable", write.id);
-        Err(self.check.failure(LogSentence::Cumulative, message))
+        Err(self.check.failure(LogRule::Cumulative, message))
     }
 
     fn record_durable(&mut self, events: Vec<LogEvent>) -> CheckResult<Vec<LogEvent>> {
@@ -115,7 +115,7 @@ impl<H: LogHarness> Session<H> {
                     let (last, durable) = (self.last_id, self.last_durable);
                     let message =
                         format!("{id:?} was reported durable after {durable:?} (last submitted: {last:?})");
-                    return Err(self.check.failure(LogSentence::Cumulative, message));
+                    return Err(self.check.failure(LogRule::Cumulative, message));
                 }
                 LogEvent::Durable(id) => {
                     self.last_durable = id;
@@ -157,7 +157,7 @@ impl<H: LogHarness> Session<H> {
                     "read {request:?} should produce only its Read event, but produced {events:?} followed by \
                      {event:?}"
                 );
-                Err(self.check.failure(LogSentence::Reads, message))
+                Err(self.check.failure(LogRule::Reads, message))
             }
         }
     }
@@ -168,7 +168,7 @@ impl<H: LogHarness> Session<H> {
         let result = self.await_read(&request)?;
         let blocks = result.map_err(|failure| {
             let message = format!("read {request:?} of durable entries failed with {failure:?}");
-            self.check.failure(LogSentence::Reads, message)
+            self.check.failure(LogRule::Reads, message)
         })?;
         let mut expected: Vec<_> = self.durable.entries().collect();
         expected.retain(|entry| (request.from..=request.through).contains(&entry.id.index));
@@ -181,14 +181,14 @@ impl<H: LogHarness> Session<H> {
                 "read {request:?} returned {found:?} at position {same}; expected {expected:?} with its original \
                  contents"
             );
-            return Err(self.check.failure(LogSentence::Reads, message));
+            return Err(self.check.failure(LogRule::Reads, message));
         }
         let bytes: usize = blocks.iter().map(Block::encoded_bytes).sum();
         let complete = found.len() == expected.len();
         let fits = bytes <= max_bytes || blocks.len() == 1;
         let sizes = format!("read {request:?} returned {} blocks with {bytes} bytes", blocks.len());
-        self.check.require(fits && (complete || !found.is_empty()), LogSentence::MaxBytes, &sizes)?;
-        self.check.require(complete || max_bytes < usize::MAX, LogSentence::Reads, sizes)
+        self.check.require(fits && (complete || !found.is_empty()), LogRule::MaxBytes, &sizes)?;
+        self.check.require(complete || max_bytes < usize::MAX, LogRule::Reads, sizes)
     }
 
     /// Compares the whole log of the store with the durable log. Also checks that a read before the start of
@@ -223,7 +223,7 @@ impl<H: LogHarness> Session<H> {
                  index {}",
                 self.compactable_through
             );
-            self.durable = shorter.ok_or_else(|| self.check.failure(LogSentence::Compaction, message))?;
+            self.durable = shorter.ok_or_else(|| self.check.failure(LogRule::Compaction, message))?;
         }
         Ok(())
     }
@@ -236,14 +236,14 @@ impl<H: LogHarness> Session<H> {
         let is_compacted = matches!(result, Err(ReadFailure::Compacted { first: found }) if found == first);
         let message =
             format!("a read at index {index} returned {result:?}, although the log starts at index {first}");
-        self.check.require(is_compacted, LogSentence::Compacted, message)
+        self.check.require(is_compacted, LogRule::Compacted, message)
     }
 
     /// Completes all writes, closes the store and opens it again. The store must still have the same log.
     pub(super) fn reopen(&mut self) -> CheckResult {
         self.settle()?;
         self.close();
-        let recovered = self.open_store(LogSentence::Recovered)?;
+        let recovered = self.open_store(LogRule::Recovered)?;
         self.expect_recovered(&recovered)?;
         self.expect_contents()
     }
@@ -254,7 +254,7 @@ impl<H: LogHarness> Session<H> {
     }
 
     /// Opens the closed store. Reports a failure to open as a violation of `requirement`.
-    pub(super) fn open_store(&mut self, requirement: LogSentence) -> CheckResult<Recovered> {
+    pub(super) fn open_store(&mut self, requirement: LogRule) -> CheckResult<Recovered> {
         let opened = self.harness.open(&self.latest_snapshot);
         let (store, recovered) =
             opened.map_err(|error| self.check.failure(requirement, format!("opening fails: {error}")))?;
@@ -270,7 +270,7 @@ impl<H: LogHarness> Session<H> {
         let Some(events) = self.harness.crash(store, crash) else { return Ok(None) };
         self.record_durable(events)?;
         let all_durable = self.queued.is_empty();
-        let recovered = self.open_store(LogSentence::Recovered)?;
+        let recovered = self.open_store(LogRule::Recovered)?;
         self.durable = self.validate_crash_recovery(&recovered)?;
         self.history.clear();
         self.queued.clear();

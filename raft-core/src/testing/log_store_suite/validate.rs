@@ -1,7 +1,7 @@
 //! Validates a recovered log against the contract, and identifies which requirement, if any, was violated.
 
 use super::session::Session;
-use super::{CheckResult, LogHarness, LogSentence, SuiteFailure};
+use super::{CheckResult, LogHarness, LogRule, SuiteFailure};
 use crate::storage::Recovered;
 use crate::testing::sim_log::LogImage;
 
@@ -11,7 +11,7 @@ impl<H: LogHarness> Session<H> {
         let message = format!("{}, expected {}", describe(recovered), describe(&self.durable.recovered()));
         self.check.require(
             self.match_after_open(&self.durable, recovered).is_some(),
-            LogSentence::Recovered,
+            LogRule::Recovered,
             message,
         )
     }
@@ -39,7 +39,7 @@ impl<H: LogHarness> Session<H> {
     }
 
     /// Determines which requirement the store has violated, given that `recovered` matches no `allowed` log.
-    fn violated_requirement(&self, recovered: &Recovered, allowed: &[LogImage]) -> SuiteFailure<LogSentence> {
+    fn violated_requirement(&self, recovered: &Recovered, allowed: &[LogImage]) -> SuiteFailure<LogRule> {
         let matches_except_hard_state = |log: &LogImage| {
             let recovered = Recovered { hard_state: log.hard_state, ..recovered.clone() };
             self.match_after_open(log, &recovered).is_some()
@@ -52,11 +52,11 @@ impl<H: LogHarness> Session<H> {
         let skipped_reset =
             allowed.iter().any(|log| self.match_ignoring_compaction(log, recovered).is_some());
         let requirement = match allowed.iter().any(matches_except_hard_state) {
-            _ if skipped_reset => LogSentence::Recovered,
-            true if vote_is_allowed => LogSentence::HardStateFirst,
-            true => LogSentence::Durable,
-            false if is_earlier_state || is_short => LogSentence::Durable,
-            false => LogSentence::Prefix,
+            _ if skipped_reset => LogRule::Recovered,
+            true if vote_is_allowed => LogRule::HardStateFirst,
+            true => LogRule::Durable,
+            false if is_earlier_state || is_short => LogRule::Durable,
+            false => LogRule::Prefix,
         };
         let (durable, submitted) = (self.durable.recovered(), self.submitted.recovered());
         let message = format!(

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 use crate::block::Block;
 use crate::storage::{ReadFailure, VoteFloor};
@@ -13,8 +15,7 @@ fn write(id: u64, term: u64, append: Vec<Block>) -> Write {
 fn with_two_writes() -> (SimLog, Arc<Mutex<Vec<LogEvent>>>) {
     let events = Arc::new(Mutex::new(Vec::new()));
     let sink = Arc::clone(&events);
-    let (mut log, _) =
-        SimLog::open(LogImage::default(), Arc::new(move |event| sink.lock().unwrap().push(event)));
+    let (mut log, _) = SimLog::open(LogImage::default(), Arc::new(move |event| sink.lock().push(event)));
     log.submit(write(1, 1, vec![block(1, 1, 3)]));
     log.submit(write(2, 2, vec![block(2, 4, 6)]));
     (log, events)
@@ -32,8 +33,8 @@ fn writes_are_durable_only_after_the_simulator_completes_them() {
     assert_eq!(log.with_durable(last_and_term), (3, 1));
     assert_eq!((log.complete_writes(9), log.complete_writes(1)), (Some(WriteId(2)), None));
     assert_eq!(log.with_durable(last_and_term), (6, 2));
-    let events = events.lock().unwrap();
-    assert!(matches!(events[..], [LogEvent::Durable(WriteId(1)), LogEvent::Durable(WriteId(2))]));
+    let events = events.lock();
+    assert_matches!(events[..], [LogEvent::Durable(WriteId(1)), LogEvent::Durable(WriteId(2))]);
 }
 
 #[test]
@@ -63,7 +64,7 @@ fn a_crashed_log_ignores_new_writes() {
     let image = log.crash(Survivors::default());
     log.submit(write(3, 3, vec![block(3, 1, 1)]));
     log.run();
-    assert_eq!(events.lock().unwrap().len(), 0);
+    assert_eq!(events.lock().len(), 0);
     assert_eq!(image, LogImage::default());
 }
 
@@ -77,7 +78,7 @@ fn compaction_splits_a_block_and_keeps_the_last_compacted_term() {
         assert_eq!(image.term_at(LogIndex(5)), Some(Term(2)));
         assert_eq!((image.term_at(LogIndex(4)), image.term_at(LogIndex(7))), (None, None));
         let request = ReadRequest { id: 1, from: LogIndex(5), through: LogIndex(6), max_bytes: 0 };
-        assert!(matches!(image.read(&request), Err(ReadFailure::Compacted { first: LogIndex(6) })));
+        assert_matches!(image.read(&request), Err(ReadFailure::Compacted { first: LogIndex(6) }));
     });
 }
 

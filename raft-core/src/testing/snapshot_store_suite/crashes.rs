@@ -1,7 +1,7 @@
 //! Crashes the store at every operation while it creates, receives and publishes a snapshot.
 
 use super::session::{ChunkedSnapshot, FakeView, Session, meta, state};
-use super::{CheckResult, SnapshotHarness, SnapshotSentence};
+use super::{CheckResult, SnapshotHarness, SnapshotRule};
 use crate::storage::{SnapshotEvent, SnapshotStore};
 use crate::testing::suite::{Crash, for_each_crash_point};
 
@@ -9,7 +9,7 @@ use crate::testing::suite::{Crash, for_each_crash_point};
 pub(super) fn check<H: SnapshotHarness>(
     new_harness: &mut impl FnMut() -> H,
     snapshot: &ChunkedSnapshot,
-) -> CheckResult<Vec<SnapshotSentence>> {
+) -> CheckResult<Vec<SnapshotRule>> {
     for receives in [false, true] {
         let work = if receives { "receiving" } else { "creating" };
         let can_crash = for_each_crash_point(|crash| {
@@ -17,7 +17,7 @@ pub(super) fn check<H: SnapshotHarness>(
             crash_and_recover(session, crash, snapshot, receives)
         })?;
         if !can_crash {
-            return Ok(vec![SnapshotSentence::DurableFirst, SnapshotSentence::Atomic]);
+            return Ok(vec![SnapshotRule::DurableFirst, SnapshotRule::Atomic]);
         }
     }
     Ok(Vec::new())
@@ -53,17 +53,17 @@ fn crash_and_recover<H: SnapshotHarness>(
     let is_new = latest.as_ref() == Some(&snapshot.info);
     let message =
         format!("the new snapshot was reported as durable, and after the crash `latest` returned {latest:?}");
-    session.check.require(is_new || !reported, SnapshotSentence::DurableFirst, message)?;
+    session.check.require(is_new || !reported, SnapshotRule::DurableFirst, message)?;
     if is_new {
         session.newest = latest;
     }
-    session.expect_serves(SnapshotSentence::Atomic)?;
+    session.expect_serves(SnapshotRule::Atomic)?;
     // The store must still be able to receive the same snapshot, and to create a newer one.
     if !is_new {
         session.receive(snapshot)?;
     }
     session.create(40)?;
     session.crash(Crash::POWER_CUT, |_| {})?;
-    session.expect_serves(SnapshotSentence::DurableFirst)?;
+    session.expect_serves(SnapshotRule::DurableFirst)?;
     Ok(Some(reported))
 }

@@ -1,7 +1,7 @@
 //! Tests that the store creates snapshots and reports them.
 
 use super::session::Session;
-use super::{CheckResult, SnapshotHarness, SnapshotSentence};
+use super::{CheckResult, SnapshotHarness, SnapshotRule};
 
 pub(super) fn check<H: SnapshotHarness>(new_harness: &mut impl FnMut() -> H) -> CheckResult {
     one_by_one(Session::open("creating snapshots one at a time", new_harness())?)?;
@@ -13,10 +13,10 @@ pub(super) fn check<H: SnapshotHarness>(new_harness: &mut impl FnMut() -> H) -> 
 }
 
 fn one_by_one<H: SnapshotHarness>(mut session: Session<H>) -> CheckResult {
-    session.reopen(SnapshotSentence::Served)?;
+    session.reopen(SnapshotRule::Served)?;
     for index in [5, 17, 40, 41] {
         session.create(index)?;
-        session.reopen(SnapshotSentence::Served)?;
+        session.reopen(SnapshotRule::Served)?;
     }
     Ok(())
 }
@@ -28,11 +28,11 @@ fn two_queued_at_once<H: SnapshotHarness>(mut session: Session<H>) -> CheckResul
     let events = session.events();
     let [first, second] = &events[..] else {
         let message = format!("creating two snapshots produced {events:?} instead of one event per snapshot");
-        return Err(session.check.failure(SnapshotSentence::Reported, message));
+        return Err(session.check.failure(SnapshotRule::Reported, message));
     };
     session.expect_created(first, 3)?;
     session.expect_created(second, 8)?;
-    session.expect_serves(SnapshotSentence::Served)
+    session.expect_serves(SnapshotRule::Served)
 }
 
 /// Two stores must create the same bytes from the same state, even if only one has an earlier snapshot.
@@ -45,5 +45,5 @@ fn identical_across_nodes<H: SnapshotHarness>(mut one: Session<H>, mut other: Se
         "two nodes created different snapshots of the same state: {:?} and {:?}",
         one.info, another.info
     );
-    other.check.require(one == another, SnapshotSentence::Canonical, message)
+    other.check.require(one == another, SnapshotRule::Canonical, message)
 }

@@ -1,21 +1,21 @@
 //! Tests the store with failed fsyncs, corrupt files, and state machines that fail to write their state.
 
 use super::session::Session;
-use super::{CheckResult, SnapshotHarness, SnapshotSentence};
+use super::{CheckResult, SnapshotHarness, SnapshotRule};
 use crate::snapshot::SnapshotInfo;
 use crate::storage::{SnapshotEvent, SnapshotStore};
 
 /// Runs the fault checks. Returns the requirements that were skipped because the harness cannot test them.
 pub(super) fn check<H: SnapshotHarness>(
     new_harness: &mut impl FnMut() -> H,
-) -> CheckResult<Vec<SnapshotSentence>> {
+) -> CheckResult<Vec<SnapshotRule>> {
     let mut skipped = Vec::new();
     failed_serialization(Session::open("a state that cannot be written", new_harness())?)?;
     if !failed_sync(Session::open("a failed sync", new_harness())?)? {
-        skipped.push(SnapshotSentence::NothingLost);
+        skipped.push(SnapshotRule::NothingLost);
     }
     if new_harness().damage(b"no such state").is_none() {
-        skipped.extend([SnapshotSentence::SetAside, SnapshotSentence::Retention]);
+        skipped.extend([SnapshotRule::SetAside, SnapshotRule::Retention]);
         return Ok(skipped);
     }
     corrupt_snapshot(Session::open("a damaged snapshot", new_harness())?)?;
@@ -29,15 +29,15 @@ fn expect_failed<H: SnapshotHarness>(session: &mut Session<H>, index: u64, bad_s
     let event = session.event()?;
     let fails = matches!(event, SnapshotEvent::Failed { last, received: false, .. } if last.index.0 == index);
     let message = format!("a snapshot job that should have failed reported {event:?}");
-    session.check.require(fails, SnapshotSentence::NothingLost, message)?;
-    session.expect_serves(SnapshotSentence::NothingLost)
+    session.check.require(fails, SnapshotRule::NothingLost, message)?;
+    session.expect_serves(SnapshotRule::NothingLost)
 }
 
 fn failed_serialization<H: SnapshotHarness>(mut session: Session<H>) -> CheckResult {
     expect_failed(&mut session, 5, true)?;
     session.create(6)?;
     expect_failed(&mut session, 7, true)?;
-    session.reopen(SnapshotSentence::NothingLost)?;
+    session.reopen(SnapshotRule::NothingLost)?;
     session.create(8)
 }
 
@@ -47,7 +47,7 @@ fn failed_sync<H: SnapshotHarness>(mut session: Session<H>) -> CheckResult<bool>
         return Ok(false);
     }
     expect_failed(&mut session, 6, false)?;
-    session.reopen(SnapshotSentence::NothingLost)?;
+    session.reopen(SnapshotRule::NothingLost)?;
     session.create(7)?;
     Ok(true)
 }
@@ -58,7 +58,7 @@ fn corrupt_snapshot<H: SnapshotHarness>(mut session: Session<H>) -> CheckResult 
     session.create(6)?;
     expect_fallback(&mut session, older)?;
     session.create(7)?;
-    session.reopen(SnapshotSentence::Served)
+    session.reopen(SnapshotRule::Served)
 }
 
 /// Checks that the store keeps only the newest two of three snapshots. After the newest is corrupted, the store must
@@ -78,9 +78,5 @@ fn expect_fallback<H: SnapshotHarness>(session: &mut Session<H>, next: Option<Sn
     session.corrupt_and_reopen(Some(index))?;
     session.newest = next;
     let serves_corrupt = session.store().latest().is_some_and(|info| info.meta.last.index.0 == index);
-    session.expect_serves(if serves_corrupt {
-        SnapshotSentence::SetAside
-    } else {
-        SnapshotSentence::Retention
-    })
+    session.expect_serves(if serves_corrupt { SnapshotRule::SetAside } else { SnapshotRule::Retention })
 }

@@ -3,7 +3,7 @@
 use std::io::{self, ErrorKind};
 
 use super::session::{ChunkedSnapshot, Session};
-use super::{CheckResult, SnapshotHarness, SnapshotSentence};
+use super::{CheckResult, SnapshotHarness, SnapshotRule};
 use crate::storage::SnapshotStore;
 
 pub(super) fn check<H: SnapshotHarness>(
@@ -20,10 +20,10 @@ pub(super) fn check<H: SnapshotHarness>(
 fn complete_transfer<H: SnapshotHarness>(mut session: Session<H>, snapshot: &ChunkedSnapshot) -> CheckResult {
     session.create(20)?;
     session.receive(snapshot)?;
-    session.reopen(SnapshotSentence::Served)?;
+    session.reopen(SnapshotRule::Served)?;
     let served = session.latest_chunked()?;
     let message = "the snapshot that the store serves differs from the snapshot that it received";
-    session.check.require(served == *snapshot, SnapshotSentence::Canonical, message)?;
+    session.check.require(served == *snapshot, SnapshotRule::Canonical, message)?;
     session.create(31)
 }
 
@@ -36,11 +36,11 @@ fn incomplete_transfer<H: SnapshotHarness>(
     session.send(snapshot, Some(2))?;
     session.expect_no_publish(&snapshot.info)?;
     session.send(snapshot, Some(1))?;
-    session.reopen(SnapshotSentence::Served)?;
+    session.reopen(SnapshotRule::Served)?;
     // Transfer the whole snapshot without calling `publish`. The store must keep serving the old snapshot.
     session.send(snapshot, None)?;
-    session.expect_serves(SnapshotSentence::Ignored)?;
-    session.reopen(SnapshotSentence::Ignored)
+    session.expect_serves(SnapshotRule::Ignored)?;
+    session.reopen(SnapshotRule::Ignored)
 }
 
 fn is_invalid_data<T>(result: io::Result<T>) -> bool {
@@ -55,15 +55,15 @@ fn wrong_chunks<H: SnapshotHarness>(mut session: Session<H>, snapshot: &ChunkedS
         && is_invalid_data(sink.write_chunk(0, &[&snapshot.chunks[0][..], &[0]].concat()))
         && is_invalid_data(sink.write_chunk(snapshot.info.chunk_count(), &snapshot.chunks[0]))
         && is_invalid_data(sink.write_chunk(u64::MAX, &[]));
-    session.check.require(refused_all, SnapshotSentence::ChunkRefused, "an invalid chunk was accepted")?;
+    session.check.require(refused_all, SnapshotRule::ChunkRefused, "an invalid chunk was accepted")?;
     for number in 1..snapshot.info.chunk_count() {
         sink.write_chunk(number, &snapshot.chunks[number as usize]).map_err(|error| {
             let message = format!("writing a valid chunk failed after invalid chunks were rejected: {error}");
-            session.check.failure(SnapshotSentence::ChunkRefused, message)
+            session.check.failure(SnapshotRule::ChunkRefused, message)
         })?;
     }
     let message = "`finish` accepted a file without chunk 0";
-    session.check.require(is_invalid_data(sink.finish()), SnapshotSentence::FinishRefused, message)?;
+    session.check.require(is_invalid_data(sink.finish()), SnapshotRule::FinishRefused, message)?;
     drop(sink);
     session.expect_no_publish(&snapshot.info)?;
     session.receive(snapshot)
@@ -79,9 +79,9 @@ fn wrong_bytes<H: SnapshotHarness>(mut session: Session<H>, snapshot: &ChunkedSn
     for wrong in [corrupt, mislabelled] {
         let is_refused = is_invalid_data(wrong.send(session.store(), None));
         let message = "`finish` accepted a wrong digest";
-        session.check.require(is_refused, SnapshotSentence::FinishRefused, message)?;
+        session.check.require(is_refused, SnapshotRule::FinishRefused, message)?;
         session.expect_no_publish(&wrong.info)?;
-        session.reopen(SnapshotSentence::Served)?;
+        session.reopen(SnapshotRule::Served)?;
     }
     session.receive(snapshot)
 }
@@ -92,8 +92,8 @@ fn resume<H: SnapshotHarness>(mut session: Session<H>, snapshot: &ChunkedSnapsho
     let have = session.store().sink(&snapshot.offer()).have();
     let has_both = have.is_ok_and(|have| have.contains(0) && have.contains(1));
     let message = "the resumed transfer lost chunks that were already received";
-    session.check.require(has_both, SnapshotSentence::Resumed, message)?;
+    session.check.require(has_both, SnapshotRule::Resumed, message)?;
     session.send(snapshot, Some(1))?;
     session.receive(snapshot)?;
-    session.reopen(SnapshotSentence::Served)
+    session.reopen(SnapshotRule::Served)
 }

@@ -2,7 +2,7 @@
 
 use std::io::{self, Read, Write};
 
-use super::{CheckResult, SnapshotHarness, SnapshotSentence};
+use super::{CheckResult, SnapshotHarness, SnapshotRule};
 use crate::snapshot::{SnapshotInfo, SnapshotMeta, SnapshotOffer, SnapshotView};
 use crate::storage::{SnapshotEvent, SnapshotStore};
 use crate::testing::dice::draw;
@@ -78,7 +78,7 @@ impl<H: SnapshotHarness> Session<H> {
     pub(super) fn open(name: impl Into<String>, harness: H) -> CheckResult<Self> {
         let mut session = Self { check: Check(name.into()), harness, store: None, newest: None };
         session.open_store()?;
-        session.expect_serves(SnapshotSentence::Served)?;
+        session.expect_serves(SnapshotRule::Served)?;
         Ok(session)
     }
 
@@ -89,7 +89,7 @@ impl<H: SnapshotHarness> Session<H> {
     fn open_store(&mut self) -> CheckResult {
         let opened = self.harness.open();
         let refused =
-            |error| self.check.failure(SnapshotSentence::NothingLost, format!("opening fails: {error}"));
+            |error| self.check.failure(SnapshotRule::NothingLost, format!("opening fails: {error}"));
         self.store = Some(opened.map_err(refused)?);
         Ok(())
     }
@@ -98,7 +98,7 @@ impl<H: SnapshotHarness> Session<H> {
     pub(super) fn event(&mut self) -> CheckResult<SnapshotEvent> {
         let mut events = self.events();
         let message = format!("the job produced {events:?} instead of exactly one event");
-        self.check.require(events.len() == 1, SnapshotSentence::Reported, message)?;
+        self.check.require(events.len() == 1, SnapshotRule::Reported, message)?;
         Ok(events.remove(0))
     }
 
@@ -121,7 +121,7 @@ impl<H: SnapshotHarness> Session<H> {
         self.begin_create(index, false);
         let event = self.event()?;
         self.expect_created(&event, index)?;
-        self.expect_serves(SnapshotSentence::Served)
+        self.expect_serves(SnapshotRule::Served)
     }
 
     /// Checks that the event reports the new snapshot at `index`.
@@ -133,7 +133,7 @@ impl<H: SnapshotHarness> Session<H> {
             }
             other => {
                 let message = format!("creating the snapshot at index {index} reported {other:?}");
-                Err(self.check.failure(SnapshotSentence::Reported, message))
+                Err(self.check.failure(SnapshotRule::Reported, message))
             }
         }
     }
@@ -145,16 +145,16 @@ impl<H: SnapshotHarness> Session<H> {
         let event = self.event()?;
         let is_published = matches!(&event, SnapshotEvent::Published(info) if *info == chunked.info);
         let message = format!("publishing {:?} reported {event:?}", chunked.info);
-        self.check.require(is_published, SnapshotSentence::Reported, message)?;
+        self.check.require(is_published, SnapshotRule::Reported, message)?;
         self.newest = Some(chunked.info.clone());
-        self.expect_serves(SnapshotSentence::Served)
+        self.expect_serves(SnapshotRule::Served)
     }
 
     /// Sends the missing chunks of a snapshot, which the store must accept. `max_chunks` limits their number.
     pub(super) fn send(&mut self, chunked: &ChunkedSnapshot, max_chunks: Option<usize>) -> CheckResult {
         chunked.send(self.store(), max_chunks).map_err(|error| {
             let message = format!("a valid transfer was refused: {error}");
-            self.check.failure(SnapshotSentence::Resumed, message)
+            self.check.failure(SnapshotRule::Resumed, message)
         })
     }
 
@@ -166,12 +166,12 @@ impl<H: SnapshotHarness> Session<H> {
         let fails =
             matches!(event, SnapshotEvent::Failed { last, received: true, .. } if last == info.meta.last);
         let message = format!("publishing an incomplete snapshot reported {event:?}");
-        self.check.require(fails, SnapshotSentence::Ignored, message)?;
-        self.expect_serves(SnapshotSentence::NothingLost)
+        self.check.require(fails, SnapshotRule::Ignored, message)?;
+        self.expect_serves(SnapshotRule::NothingLost)
     }
 
     /// Checks that the store serves the newest published snapshot. If not, reports a violation of `requirement`.
-    pub(super) fn expect_serves(&mut self, requirement: SnapshotSentence) -> CheckResult {
+    pub(super) fn expect_serves(&mut self, requirement: SnapshotRule) -> CheckResult {
         self.compare().map_err(|message| self.check.failure(requirement, message))
     }
 
@@ -202,14 +202,14 @@ impl<H: SnapshotHarness> Session<H> {
 
     /// The newest snapshot, read in chunks through [`SnapshotStore::source`].
     pub(super) fn latest_chunked(&mut self) -> CheckResult<ChunkedSnapshot> {
-        let chunked = read_chunks(self.store())
-            .map_err(|message| self.check.failure(SnapshotSentence::Served, message))?;
+        let chunked =
+            read_chunks(self.store()).map_err(|message| self.check.failure(SnapshotRule::Served, message))?;
         assert!(chunked.chunks.len() > 3, "the suite needs a store with chunks of at most 2 KiB");
         Ok(chunked)
     }
 
     /// Reopens the store, and reports a violation of `requirement` if it then serves a different snapshot.
-    pub(super) fn reopen(&mut self, requirement: SnapshotSentence) -> CheckResult {
+    pub(super) fn reopen(&mut self, requirement: SnapshotRule) -> CheckResult {
         self.corrupt_and_reopen(None)?;
         self.expect_serves(requirement)
     }
@@ -221,7 +221,7 @@ impl<H: SnapshotHarness> Session<H> {
         if let Some(index) = index {
             let copies = self.harness.damage(&state(index)[1000..1016]).unwrap_or(0);
             let message = "a published snapshot is missing from storage";
-            self.check.require(copies > 0, SnapshotSentence::Retention, message)?;
+            self.check.require(copies > 0, SnapshotRule::Retention, message)?;
         }
         self.open_store()
     }

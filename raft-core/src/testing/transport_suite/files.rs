@@ -1,12 +1,12 @@
 //! The snapshot files that the suite sends, and the sinks that receive them.
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use crate::snapshot::{ChunkSet, ChunkSink, ChunkSource, SnapshotInfo, SnapshotMeta, SnapshotOffer};
-use crate::testing::lock;
 use crate::types::{EntryId, LogIndex, Term};
 
 const CHUNK_BYTES: u32 = 700;
@@ -95,7 +95,7 @@ impl ChunkSink for Sink {
             return Err(io::ErrorKind::InvalidData.into());
         }
         self.have.insert(number);
-        lock(&self.received).written.push(number);
+        self.received.lock().written.push(number);
         Ok(())
     }
 
@@ -104,7 +104,7 @@ impl ChunkSink for Sink {
         if (0..self.info.chunk_count()).any(|number| !self.have.contains(number)) {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        lock(&self.received).finished = true;
+        self.received.lock().finished = true;
         Ok(())
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::TransportSentence as Sentence;
+use super::TransportRule as Rule;
 use super::{
     CLUSTER, Check, CheckResult, OTHER_CLUSTER, Session, TransportHarness, append, heartbeat, id, messages,
 };
@@ -81,13 +81,13 @@ fn delivery<H: TransportHarness>(mut session: Session<H>) -> CheckResult {
         for (from, message) in &got {
             let link = links.into_iter().find(|&(from, to)| sent(from, to).contains(message));
             let found = format!("node {receiver} got {message:?} from node {from}, sent on link {link:?}");
-            session.check.require(link.is_some(), Sentence::Unaltered, &found)?;
-            session.check.require(link == Some((*from, receiver)), Sentence::Sender, found)?;
+            session.check.require(link.is_some(), Rule::Unaltered, &found)?;
+            session.check.require(link == Some((*from, receiver)), Rule::Sender, found)?;
         }
         for (from, to) in links.into_iter().filter(|(_, to)| *to == receiver) {
             let missing = sent(from, to).into_iter().find(|message| !got.contains(&(from, message.clone())));
             let found = format!("node {to} never received this message from node {from}: {missing:?}");
-            session.check.require(missing.is_none(), Sentence::Arrives, found)?;
+            session.check.require(missing.is_none(), Rule::Arrives, found)?;
         }
     }
     Ok(())
@@ -106,7 +106,7 @@ fn cluster_isolation<H: TransportHarness>(mut session: Session<H>) -> CheckResul
     for number in 1..=3 {
         let got = messages(&session.harness.events(number));
         let found = format!("node {number} got {got:?}");
-        session.check.require(got.is_empty(), Sentence::OtherCluster, found)?;
+        session.check.require(got.is_empty(), Rule::OtherCluster, found)?;
     }
     session.expect_delivery(1, 2, 1)
 }
@@ -128,7 +128,7 @@ fn greeting<H: TransportHarness>(mut session: Session<H>) -> CheckResult {
         .position(|event| matches!(event, TransportEvent::Greeted { cluster_id } if *cluster_id == CLUSTER));
     let first = events.iter().position(|event| matches!(event, TransportEvent::Message { .. }));
     let is_greeted_first = greeted.is_some() && greeted < first;
-    session.check.require(is_greeted_first, Sentence::Greeted, format!("the node received {events:?}"))?;
+    session.check.require(is_greeted_first, Rule::Greeted, format!("the node received {events:?}"))?;
     session.harness.transport(2).set_cluster(CLUSTER);
     session.configure(2, 1..=2);
     session.run_and_discard_events();
@@ -140,7 +140,7 @@ fn unknown_peer<H: TransportHarness>(mut session: Session<H>) -> CheckResult {
         let found = session.send(1, to, heartbeat(1));
         let is_refused = matches!(found, Err(SendError::UnknownPeer { to: named }) if named == id(to));
         let found = format!("sending to node {to} returned {found:?}");
-        session.check.require(is_refused, Sentence::UnknownPeer, found)
+        session.check.require(is_refused, Rule::UnknownPeer, found)
     };
     expect(&mut session, 9)?;
     // Make node 3 unknown to node 1. Each must drop the other from its configuration, or node 3 would open a connection
@@ -164,21 +164,21 @@ fn flood<H: TransportHarness>(mut session: Session<H>) -> CheckResult {
     else {
         let found =
             format!("{max_messages} messages of {bytes} bytes or more were queued without hitting a limit");
-        return Err(session.check.failure(Sentence::Bounded, found));
+        return Err(session.check.failure(Rule::Bounded, found));
     };
     let found = format!("a full queue was reported as {refused:?}");
     let is_unavailable = matches!(refused, SendError::Unavailable { to } if to == id(2));
-    session.check.require(is_unavailable, Sentence::Told, found)?;
+    session.check.require(is_unavailable, Rule::Told, found)?;
     let sent = session.send(1, 2, heartbeat(1));
     let found = format!("sending a heartbeat with the entry queue full returned {sent:?}");
-    session.check.require(sent.is_ok(), Sentence::Lanes, found)?;
+    session.check.require(sent.is_ok(), Rule::Lanes, found)?;
     let got = messages(&session.run_and_take_events(2));
     let heartbeat_at = got.iter().position(|(_, message)| *message == heartbeat(1));
     let found = format!(
         "{} messages arrived from a full queue, with the heartbeat at position {heartbeat_at:?}",
         got.len()
     );
-    session.check.require(heartbeat_at.is_some() && got.len() >= 2, Sentence::Arrives, found)
+    session.check.require(heartbeat_at.is_some() && got.len() >= 2, Rule::Arrives, found)
 }
 
 /// Sends messages over a broken link. The transport must report that they are lost.
@@ -196,9 +196,9 @@ fn broken_link<H: TransportHarness>(mut session: Session<H>) -> CheckResult {
         .any(|event| matches!(event, TransportEvent::Unreachable { peer } if peer == id(2)));
     let got = messages(&session.harness.events(2));
     let found = format!("node 2 received {got:?} while the link was down");
-    session.check.require(got.is_empty(), Sentence::Told, found)?;
+    session.check.require(got.is_empty(), Rule::Told, found)?;
     let found = "twenty messages to an unreachable peer were dropped silently";
-    session.check.require(!errors.is_empty() || unreachable, Sentence::Told, found)?;
+    session.check.require(!errors.is_empty() || unreachable, Rule::Told, found)?;
     session.harness.set_link(1, 2, true);
     session.run_and_discard_events();
     session.expect_delivery(1, 2, 99)

@@ -1,11 +1,10 @@
 //! Tests complete, resumed, refused and interrupted snapshot transfers. The transport must report the result exactly once
 //! to the sender and, if the offer was accepted, to the receiver.
 
-use super::TransportSentence as Sentence;
+use super::TransportRule as Rule;
 use super::files::{FailPoint, Sink, SinkHandle, Source, offer};
 use super::{CheckResult, Session, TransportHarness, id};
 use crate::snapshot::SnapshotOffer;
-use crate::testing::lock;
 use crate::transport::{TransferId, Transport, TransportEvent};
 
 pub(super) fn check<H: TransportHarness>(new_harness: &mut impl FnMut() -> H) -> CheckResult {
@@ -50,7 +49,7 @@ impl<H: TransportHarness> Session<H> {
             [(1, transfer, offer)] if offer == expected => Ok(transfer),
             ref other => {
                 let message = format!("node 2 was offered {other:?}, not {expected:?}");
-                Err(self.check.failure(Sentence::FileArrives, message))
+                Err(self.check.failure(Rule::FileArrives, message))
             }
         }
     }
@@ -66,19 +65,19 @@ impl<H: TransportHarness> Session<H> {
             "the reported transfer results were {sent:?} on the sender and {received:?} on the receiver"
         );
         let is_once = sent.len() == 1 && received.len() == usize::from(sink_state.is_some());
-        self.check.require(is_once, Sentence::EndsOnce, message)?;
-        let finished = sink_state.is_some_and(|sink_state| lock(sink_state).finished);
+        self.check.require(is_once, Rule::EndsOnce, message)?;
+        let finished = sink_state.is_some_and(|sink_state| sink_state.lock().finished);
         let claims_complete = received.contains(&true) || sent[0];
         let message = format!(
             "`complete` was {sent:?} on the sender and {received:?} on the receiver, although the sink had not \
              finished"
         );
-        self.check.require(finished || !claims_complete, Sentence::TruthfulEnd, message)?;
+        self.check.require(finished || !claims_complete, Rule::TruthfulEnd, message)?;
         let more = transfer_results(&self.run_and_take_events(1), 2, offer).len()
             + transfer_results(&self.run_and_take_events(2), 1, offer).len();
         self.check.require(
             more == 0,
-            Sentence::EndsOnce,
+            Rule::EndsOnce,
             format!("{more} extra transfer results were reported later"),
         )?;
         Ok(sent[0] && received.iter().all(|complete| *complete))
@@ -111,10 +110,10 @@ fn expect_complete<H: TransportHarness>(
     let (sink, sink_state) = Sink::new(&offer.info, have, None);
     session.harness.transport(2).accept_snapshot(transfer, sink);
     let complete = session.expect_result(offer, Some(&sink_state))?;
-    let written = lock(&sink_state).written.clone();
+    let written = sink_state.lock().written.clone();
     let message =
         format!("the transfer of {} bytes failed after chunks {written:?} were written", offer.info.length);
-    session.check.require(complete, Sentence::FileArrives, message)?;
+    session.check.require(complete, Rule::FileArrives, message)?;
     Ok(written)
 }
 
@@ -131,7 +130,7 @@ fn check_resumed<H: TransportHarness>(mut session: Session<H>) -> CheckResult {
     written.sort_unstable();
     let message =
         format!("a sink that already had chunks 0, 3, 4 and 12 (of 13 chunks) was sent chunks {written:?}");
-    session.check.require(written == [1, 2, 5, 6, 7, 8, 9, 10, 11], Sentence::FileArrives, message)
+    session.check.require(written == [1, 2, 5, 6, 7, 8, 9, 10, 11], Rule::FileArrives, message)
 }
 
 fn check_refused<H: TransportHarness>(mut session: Session<H>) -> CheckResult {
@@ -154,7 +153,7 @@ fn check_io_failure<H: TransportHarness>(
     let (sink, sink_state) = Sink::new(&offer.info, &[], sink_fault);
     session.harness.transport(2).accept_snapshot(transfer, sink);
     let complete = session.expect_result(&offer, Some(&sink_state))?;
-    session.check.require(!complete, Sentence::TruthfulEnd, "a failed transfer is reported as complete")?;
+    session.check.require(!complete, Rule::TruthfulEnd, "a failed transfer is reported as complete")?;
     expect_complete(&mut session, &offer, &[])?;
     session.expect_delivery(1, 2, 1)
 }
@@ -174,13 +173,13 @@ fn check_concurrent<H: TransportHarness>(mut session: Session<H>) -> CheckResult
         "the second transfer reported the results {ended:?} (offered to the receiver: {offered}, first transfer \
          ended: {first_ended})"
     );
-    session.check.require(ended == [false] && !offered && !first_ended, Sentence::OneAtATime, message)?;
+    session.check.require(ended == [false] && !offered && !first_ended, Rule::OneAtATime, message)?;
     let (sink, sink_state) = Sink::new(&first.info, &[], None);
     session.harness.transport(2).accept_snapshot(transfer, sink);
     let complete = session.expect_result(&first, Some(&sink_state))?;
     session.check.require(
         complete,
-        Sentence::OneAtATime,
+        Rule::OneAtATime,
         "starting a second transfer made the first transfer fail",
     )?;
     expect_complete(&mut session, &second, &[]).map(drop)
@@ -190,11 +189,7 @@ fn check_unknown_peer<H: TransportHarness>(mut session: Session<H>) -> CheckResu
     let offer = offer(20, 9_000);
     session.offer(9, &offer, None);
     let results = transfer_results(&session.run_and_take_events(1), 9, &offer);
-    session.check.require(
-        results == [false],
-        Sentence::EndsOnce,
-        format!("the transfer results are {results:?}"),
-    )
+    session.check.require(results == [false], Rule::EndsOnce, format!("the transfer results are {results:?}"))
 }
 
 /// The link breaks twice: first before the offer arrives, and then before the receiver accepts an offer.
@@ -212,7 +207,7 @@ fn check_broken_link<H: TransportHarness>(mut session: Session<H>) -> CheckResul
     session.harness.transport(2).accept_snapshot(transfer, sink);
     let complete = session.expect_result(&offer, Some(&sink_state))?;
     let message = "an interrupted transfer is reported as complete";
-    session.check.require(!complete, Sentence::TruthfulEnd, message)?;
+    session.check.require(!complete, Rule::TruthfulEnd, message)?;
     session.harness.set_link(1, 2, true);
     session.run_and_discard_events();
     expect_complete(&mut session, &offer, &[]).map(drop)

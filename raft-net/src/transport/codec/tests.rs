@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::sync::Arc;
 
 use bytes::{Buf, BytesMut};
@@ -279,10 +280,10 @@ fn a_flipped_bit_in_a_payload_or_chunk_is_an_error() {
             Bytes::from(bytes)
         };
         let error = decode_message(Frame { head: frame.head.clone(), tail: flip(&frame.tail) }).unwrap_err();
-        assert!(matches!(error, CodecError::Block(BlockError::PayloadChecksum { .. })), "{error}");
+        assert_matches!(error, CodecError::Block(BlockError::PayloadChecksum { .. }));
         let (head, tail) = (chunk_frame.head.clone(), flip(&chunk_frame.tail));
         let error = SnapshotMessage::decode(Frame { head, tail }).unwrap_err();
-        assert!(matches!(error, CodecError::Chunk { number: 5, .. }), "{error}");
+        assert_matches!(error, CodecError::Chunk { number: 5, .. });
     }
 }
 
@@ -303,7 +304,7 @@ fn an_offer_with_a_chunk_length_of_0_is_an_error() {
     let mut offer = offer(None);
     offer.info.chunk_bytes = 0;
     let error = SnapshotMessage::decode(snapshot_frame_of(&SnapshotMessage::Offer(offer))).unwrap_err();
-    assert!(matches!(error, CodecError::Field { what: "snapshot offer", .. }), "{error}");
+    assert_matches!(error, CodecError::Field { what: "snapshot offer", .. });
 }
 
 #[test]
@@ -318,7 +319,7 @@ fn decoded_payloads_share_the_memory_of_the_frame() {
 fn a_message_that_exceeds_the_frame_limits_is_not_encoded() {
     let mut out = WriteBuffer::new(FrameLimits { head_bytes: 1 << 10, tail_bytes: 3 });
     let error = Encoder::default().message(&append(vec![block(11, 4, &[b"four"])]), &mut out).unwrap_err();
-    assert!(matches!(error, CodecError::TooLong(TooLong { part: FramePart::Tail, found: 4, allowed: 3 })));
+    assert_matches!(error, CodecError::TooLong(TooLong { part: FramePart::Tail, found: 4, allowed: 3 }));
     assert!(!out.has_remaining());
 }
 

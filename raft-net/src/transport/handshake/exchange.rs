@@ -8,7 +8,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Answer, AnswerBody, HELLO_LIMITS, Hello, HelloBody, Opening, Refusal, Refused, decode_body, encode,
+    Answer, AnswerBody, HELLO_LIMITS, Hello, HelloBody, MINOR_VERSION, Opening, ProtocolRange, Refusal,
+    Refused, decode_body, encode,
 };
 use crate::connector::BoxStream;
 use crate::preamble::Preamble;
@@ -17,7 +18,7 @@ use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
 use crate::transport::lineage::Descent;
 
-/// A random number that distinguishes processes with the same node id. Older releases do not send it.
+/// A random number that distinguishes processes with the same node id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Incarnation(pub(crate) u64);
 
@@ -27,8 +28,8 @@ impl Incarnation {
     }
 }
 
-/// The process identity that follows a hello. Release 0.1.4 sends and reads only the incarnation.
-#[derive(Clone, Copy, Debug, Serialize)]
+/// The process identity that follows a hello.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Process {
     pub incarnation: Incarnation,
     /// The ancestry of the process's data directory, used for clone detection.
@@ -38,29 +39,19 @@ pub(crate) struct Process {
 impl Process {
     /// Decodes the process identity that follows a `T` in a frame body.
     fn decode_after<T: DeserializeOwned>(body: &[u8]) -> Option<Self> {
-        let (_, incarnation) = decode_body::<(T, Incarnation)>(body).ok()?;
-        let with_descent = decode_body::<(T, Incarnation, Option<Descent>)>(body);
-        Some(Self { incarnation, descent: with_descent.ok().and_then(|(.., descent)| descent) })
+        decode_body::<(T, Self)>(body).ok().map(|(_, process)| process)
     }
 }
 
-/// See [`PeerStream::minor_version`](crate::PeerStream::minor_version).
-const MINOR_VERSION: u8 = 1;
+/// The protocol versions in the refusal of a release up to 0.1.5. Such a release knows no minor versions, and tells
+/// its operator to upgrade it only if the receiver's version is higher than its own.
+const ABOVE_OLD_RELEASES: ProtocolRange = ProtocolRange { oldest: 4, newest: 4 };
 
-/// This bit is always set in the minor version byte. If no `Process` is sent, that byte comes where the peer looks for
-/// an [`Incarnation`]. The bit makes the byte an incomplete varint, so the peer cannot mistake it for an incarnation.
-const MINOR_FLAG: u8 = 0x80;
-const MINOR_BYTE: u8 = MINOR_FLAG | MINOR_VERSION;
-
-/// Returns the newest minor version that both nodes support. In `body`, the peer's version follows a `T` and an
-/// optional [`Process`].
-fn minor_version_after<T: DeserializeOwned>(body: &[u8]) -> u8 {
-    let Ok((_, rest)) = postcard::take_from_bytes::<T>(body) else { return 0 };
-    let process = postcard::take_from_bytes::<(Incarnation, Option<Descent>)>(rest);
-    match process.map_or(rest, |(_, rest)| rest) {
-        [byte] => byte.saturating_sub(MINOR_FLAG).min(MINOR_VERSION),
-        _ => 0,
-    }
+/// Whether a minor version follows a `T` and an optional [`Process`] in `body`.
+fn has_minor_version_after<T: DeserializeOwned>(body: &[u8]) -> bool {
+    let Ok((_, rest)) = postcard::take_from_bytes::<T>(body) else { return false };
+    let rest = postcard::take_from_bytes::<Process>(rest).map_or(rest, |(_, rest)| rest);
+    matches!(rest, [byte] if *byte >= MINOR_VERSION)
 }
 
 /// A connection that this node opened and the peer accepted.
@@ -68,7 +59,6 @@ pub(crate) struct Dialed {
     pub stream: FramedStream,
     /// The peer's hello.
     pub answer: Hello,
-    pub minor_version: u8,
     pub process: Option<Process>,
     /// The resolved address at which the peer responded.
     pub resolved: String,
@@ -84,17 +74,14 @@ pub(crate) struct Timeouts {
     pub stall: Duration,
 }
 
-/// What a caller wants to send after the handshake.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// What a caller wants to send after the handshake. The order of the variants is part of the protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Purpose {
     /// Normal traffic for the lane named in the hello.
     Lane,
-    /// An application stream. Protocol version 1 treats this request as a plain greeting.
+    /// An application stream.
     Stream,
 }
-
-/// The byte after the body of a hello with [`Purpose::Stream`].
-const STREAM: u8 = 1;
 
 pub(crate) struct HandshakeRequest {
     pub hello: Hello,
@@ -117,21 +104,22 @@ pub(crate) async fn initiate_handshake(
     resolved: &str,
 ) -> Result<Dialed, ConnectionError> {
     stream.push_preamble(Preamble::Peer);
-    let purpose = if purpose == Purpose::Stream { STREAM } else { 0 };
     stream.push(|_, out| match process {
-        None => encode(&hello.opening, &(&hello.body, purpose, MINOR_BYTE), out),
-        Some(local) => encode(&hello.opening, &(&hello.body, purpose, local, MINOR_BYTE), out),
+        None => encode(&hello.opening, &(&hello.body, purpose, MINOR_VERSION), out),
+        Some(local) => encode(&hello.opening, &(&hello.body, purpose, local, MINOR_VERSION), out),
     })?;
     stream.flush().await?;
     stream.read_preamble(Preamble::Peer).await?;
     let frame = stream.next_frame().await?;
     let (opening, body) = Opening::decode(&frame.head)?;
     let process = Process::decode_after::<AnswerBody>(body);
-    let minor_version = minor_version_after::<AnswerBody>(body);
     let decision = match check_protocol(&hello.opening, &opening) {
         Err(refusal) => Err(refusal),
         Ok(()) => match decode_body(body)? {
             AnswerBody::Refused(refusal) => Err(refusal),
+            AnswerBody::Welcome { .. } if !has_minor_version_after::<AnswerBody>(body) => {
+                return Err(ConnectionError::OldRelease(opening.node));
+            }
             AnswerBody::Welcome { hello: body, objection } => {
                 check_answer(&hello.body, opening.node.id, &body).map(|()| (body, objection))
             }
@@ -143,7 +131,6 @@ pub(crate) async fn initiate_handshake(
         Ok((body, objection)) => Ok(Dialed {
             stream,
             answer: Hello { opening, body },
-            minor_version,
             process,
             resolved: resolved.to_owned(),
             objection: objection.map(refused),
@@ -168,7 +155,6 @@ pub(crate) struct Answered<T> {
     pub stream: FramedStream,
     /// The peer's hello.
     pub caller: Hello,
-    pub minor_version: u8,
     /// This node's state for the connection, from [`Welcome::admitted`].
     pub admitted: T,
     /// Only on `Lane::Greeting`: why this node would refuse Raft messages from the caller.
@@ -202,15 +188,21 @@ async fn receive<T, F: Future<Output = Result<Welcome<T>, Refusal>>>(
     }
     let frame = stream.next_frame().await?;
     let (opening, body) = Opening::decode(&frame.head)?;
-    let minor_version = minor_version_after::<(HelloBody, u8)>(body);
+    if opening.protocol.newest <= local.protocol.newest && !has_minor_version_after::<(HelloBody, u8)>(body) {
+        let refusal = Refusal::Protocol { sender: opening.protocol, receiver: ABOVE_OLD_RELEASES };
+        let local = Opening { protocol: ABOVE_OLD_RELEASES, ..local };
+        stream.push_preamble(Preamble::Peer);
+        stream.push(|_, out| Answer { opening: local, body: AnswerBody::Refused(refusal) }.encode(out))?;
+        stream.flush().await?;
+        return Err(ConnectionError::OldRelease(opening.node));
+    }
     let (sender, receiver) = (opening.node.clone(), local.node.clone());
     let refused = |refusal| Refused { sender, receiver, refusal };
     let decision = match check_protocol(&opening, &local) {
         Err(refusal) => Err(refusal),
         Ok(()) => {
-            let caller = Hello { body: decode_body(body)?, opening };
-            let is_stream = matches!(decode_body::<(HelloBody, u8)>(body), Ok((_, STREAM)));
-            let purpose = if is_stream { Purpose::Stream } else { Purpose::Lane };
+            let (hello, purpose) = decode_body(body)?;
+            let caller = Hello { body: hello, opening };
             let process = Process::decode_after::<(HelloBody, u8)>(body);
             admit(HandshakeRequest { hello: caller.clone(), purpose, process })
                 .await
@@ -225,14 +217,15 @@ async fn receive<T, F: Future<Output = Result<Welcome<T>, Refusal>>>(
     };
     stream.push_preamble(Preamble::Peer);
     stream.push(|_, out| match &decision {
-        Ok((_, Welcome { process: Some(process), .. })) => encode(&local, &(body, process, MINOR_BYTE), out),
-        Ok(_) => encode(&local, &(body, MINOR_BYTE), out),
-        Err(_) => Answer { opening: local, body }.encode(out),
+        Ok((_, Welcome { process: Some(process), .. })) => {
+            encode(&local, &(body, process, MINOR_VERSION), out)
+        }
+        _ => Answer { opening: local, body }.encode(out),
     })?;
     stream.flush().await?;
     match decision {
         Ok((caller, Welcome { admitted, objection, .. })) => {
-            Ok(Answered { stream, caller, minor_version, admitted, objection: objection.map(refused) })
+            Ok(Answered { stream, caller, admitted, objection: objection.map(refused) })
         }
         Err(refusal) => Err(Box::new(refused(refusal)).into()),
     }
@@ -267,18 +260,17 @@ mod tests {
 
     #[test]
     fn a_minor_version_and_a_process_are_never_mistaken_for_each_other() {
-        let cases: [(&[u8], Option<u64>, u8); 7] = [
-            (&[], None, 0),
-            (&[0x01], Some(1), 0),
-            (&[0x81, 0x01], Some(129), 0),
-            (&[0x81, 0x01, 0], Some(129), 0),
-            (&[0x81], None, 1),
-            (&[0x81, 0x01, 0, 0x81], Some(129), 1),
-            (&[0x85], None, 1),
+        let cases: [(&[u8], Option<u64>, bool); 6] = [
+            (&[], None, false),
+            (&[0x81, 0x01], None, false),
+            (&[0x81, 0x01, 0], Some(129), false),
+            (&[0x81], None, true),
+            (&[0x81, 0x01, 0, 0x81], Some(129), true),
+            (&[0x85], None, true),
         ];
-        for (bytes, incarnation, minor_version) in cases {
+        for (bytes, incarnation, has_minor_version) in cases {
             assert_eq!(Process::decode_after::<()>(bytes).map(|process| process.incarnation.0), incarnation);
-            assert_eq!(minor_version_after::<()>(bytes), minor_version, "{bytes:?}");
+            assert_eq!(has_minor_version_after::<()>(bytes), has_minor_version, "{bytes:?}");
         }
     }
 }

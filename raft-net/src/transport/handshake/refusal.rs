@@ -90,8 +90,7 @@ pub enum Refusal {
     /// Neither node belongs to a cluster, so they can only exchange identities with [`greet`](crate::greet).
     #[error("neither node belongs to a cluster yet: only discovery handshakes are accepted")]
     NoCluster,
-    /// The node at `address` is a clone: another process was already using its node id. Never sent to older releases,
-    /// whose hello has no process identity.
+    /// The node at `address` is a clone: another process was already using its node id.
     #[error(
         "the node at {address} is running with a copy of the data directory of the member at {original}: stop \
          the copy. If you meant to move the member, stop its old process instead and record the new address in \

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use bytes::{Buf, Bytes, BytesMut};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -173,15 +175,15 @@ fn two_nodes_use_the_newest_protocol_version_that_both_support() {
 
 #[test]
 fn the_hello_and_the_answers_encode_to_their_golden_bytes() {
-    let opening = b"\x01\0\x03\0\x0b\0\0\0\0\0\0\0\x02\0n2";
+    let opening = b"\x03\0\x03\0\x0b\0\0\0\0\0\0\0\x02\0n2";
     let body = b"\x01\xc1\x01\x01\x01\x0a\0\x03b:1\x03b:2\x02\x03a:1\x03b:1";
     let hello = caller().hello(Lane::Append, Some(id(RECEIVER)));
-    assert_eq!(head_of(|out| hello.encode(out)), [&opening[..], body].concat());
+    assert_eq!(head_of(|out| hello.encode(out)), [&opening[..], body, b"\0\x81"].concat());
 
     let answers = [
         (
             AnswerBody::Welcome { hello: hello.body.clone(), objection: None },
-            [b"\0", &body[..], b"\0"].concat(),
+            [b"\0", &body[..], b"\0\x81"].concat(),
         ),
         (AnswerBody::Refused(Refusal::UnknownGroup { found: 7 }), b"\x01\x01\x07".to_vec()),
         (AnswerBody::Refused(Refusal::SameNode), b"\x01\x02".to_vec()),
@@ -201,17 +203,15 @@ fn the_hello_and_the_answers_encode_to_their_golden_bytes() {
 fn a_name_that_is_too_long_is_not_encoded() {
     let hello = Local { name: "n".repeat(70_000), ..caller() }.hello(Lane::Control, None);
     let error = hello.encode(&mut WriteBuffer::new(HELLO_LIMITS)).unwrap_err();
-    assert!(
-        matches!(error, CodecError::TooLong(TooLong { part: FramePart::Head, found: 70_000, .. })),
-        "{error}"
-    );
+    assert_matches!(error, CodecError::TooLong(TooLong { part: FramePart::Head, found: 70_000, .. }));
 }
 
 #[test]
 fn a_truncated_hello_is_an_error_that_names_the_truncated_field() {
     let head = head_of(|out| caller().hello(Lane::Append, Some(id(RECEIVER))).encode(out));
     for length in 0..head.len() {
-        let read = Opening::decode(&head[..length]).and_then(|(_, body)| decode_body::<HelloBody>(body));
+        let read =
+            Opening::decode(&head[..length]).and_then(|(_, body)| decode_body::<(HelloBody, u8, u8)>(body));
         assert!(read.is_err(), "{length} bytes: {read:?}");
     }
     let error = Opening::decode(&head[..11]).unwrap_err();

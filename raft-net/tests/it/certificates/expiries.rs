@@ -35,7 +35,7 @@ fn each_certificate_of_each_file_is_listed_once() {
     ];
     let mut options = write(&dir, &[root.self_signed(), next.until(2700).self_signed()], &node, &chain);
     let mut expected = vec!["own CN=node 2900", "own CN=middle 2800", "ca CN=root 3000", "ca CN=next 2700"];
-    let tls = Tls::load_with(options.clone()).unwrap();
+    let tls = Tls::load(options.clone()).unwrap();
     assert_eq!(expiry_lines(&tls), expected);
     assert_eq!(tls.expires_at(), Some(date_time_ymd(2900, 1, 1).into()));
 
@@ -44,14 +44,14 @@ fn each_certificate_of_each_file_is_listed_once() {
     fs::write(&key, &dial.key).unwrap();
     options.dial_identity = Some(Identity::from_files(certificate, key));
     expected.splice(2..2, ["dial CN=dial 3000", "dial CN=middle 3000"]);
-    assert_eq!(expiry_lines(&Tls::load_with(options).unwrap()), expected);
+    assert_eq!(expiry_lines(&Tls::load(options).unwrap()), expected);
 }
 
 #[test]
 fn system_cas_are_not_listed() {
     let mut options = TlsOptions::default();
     options.servers = Servers::Host;
-    assert_eq!(Tls::load_with(options).unwrap().expiries(), []);
+    assert_eq!(Tls::load(options).unwrap().expiries(), []);
 }
 
 #[test]

@@ -2,8 +2,8 @@
 //! certificates.
 
 use std::iter;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use raft_net::tls::{Servers, Tls, unusual_paths};
 use rcgen::{GeneralSubtree, IsCa, NameConstraints, SanType};
 
@@ -21,11 +21,11 @@ fn node() -> Subject {
 fn verify(trusted: &[String], leaf: &Subject, chain: &[String]) -> (String, u64) {
     // The counter is process-wide. A local lock suffices, because no test outside this file reaches certval.
     static COUNTING: Mutex<()> = Mutex::new(());
-    let _counting = COUNTING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _counting = COUNTING.lock();
     let dir = tempfile::tempdir().unwrap();
     let mut options = write(&dir, trusted, leaf, chain);
     options.servers = Servers::Host;
-    let tls = Tls::load_with(options).unwrap();
+    let tls = Tls::load(options).unwrap();
     let before = unusual_paths();
     let error = tls.flaw_as_server().map(|error| error.to_string());
     let paths = unusual_paths() - before;

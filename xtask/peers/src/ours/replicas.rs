@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use kv_service::replica::{Application, Consistency, Options, Replica, Simple};
+use kv_service::replica::{Application, Consistency, Options, Replica, ReplicaBuilder, Simple};
 use serde_bytes::ByteBuf;
 use tempfile::TempDir;
 
@@ -30,7 +30,9 @@ impl Replicas {
         let directory = tempfile::tempdir_in(parent).expect("the directory exists and is writable");
         let mut replicas = Vec::new();
         for options in Options::on_loopback(directory.path(), 3).expect("the system has free ports") {
-            replicas.push(Replica::start(options, Tally::default()).await.expect("the replica starts"));
+            replicas.push(
+                ReplicaBuilder::new(options).start(Tally::default()).await.expect("the replica starts"),
+            );
         }
         let mut leader = 0;
         while !matches!(replicas[leader].is_leader().await, Ok(true)) {

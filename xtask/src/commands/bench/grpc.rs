@@ -18,8 +18,8 @@ use crate::{build, command, workspace};
 pub(super) const LOCAL_CLUSTER_OPTIONS: [&str; 4] = ["callers", "connections", "json", "dir"];
 
 /// The options that apply to the `--etcd` comparison, but not to `--distance` or `--turns`.
-const ETCD_OPTIONS: [&str; 9] =
-    ["seconds", "rows", "megabytes", "gigabytes", "loads", "rounds", "kvd_only", "no_noise", "svg"];
+const ETCD_OPTIONS: [&str; 10] =
+    ["seconds", "rows", "megabytes", "gigabytes", "keys", "loads", "rounds", "kvd_only", "no_noise", "svg"];
 
 const DEFAULT_SECONDS: u32 = 10;
 const DEFAULT_ROUNDS: u32 = 3;
@@ -44,6 +44,7 @@ enum Row {
     Restart,
     Watchers,
     Footprint,
+    Calls,
     Large,
     Minimal,
 }
@@ -65,6 +66,10 @@ pub(super) struct GrpcArgs {
     /// Store size for the "large" row, which needs four times as much memory [default: 1]
     #[arg(long, requires = "etcd", requires = "rows", value_parser = positive_number)]
     gigabytes: Option<f64>,
+    /// Store sizes for the "calls" row
+    #[arg(long, value_name = "N,…", value_delimiter = ',', requires = "etcd", default_values_t = [1000, 200_000])]
+    #[arg(value_parser = clap::value_parser!(u32).range(1000..))]
+    keys: Vec<u32>,
     /// Workloads for the minimal client, each run with and without a noisy client: put, get, put-all, get-all, one-put,
     /// one-put-follower, one-get, watchers, quiet [default: put and get, without the noisy client]
     #[arg(long, value_name = "NAME,…", value_delimiter = ',', requires = "etcd")]
@@ -231,13 +236,14 @@ fn side_by_side_command(
     }
     version(Command::new("python3").arg("--version"))
         .context("cannot run python3, which every benchmark except --rows minimal needs")?;
-    let needs_grpc = rows.iter().any(|row| matches!(row, Row::Footprint | Row::Large));
+    let needs_grpc = rows.iter().any(|row| matches!(row, Row::Footprint | Row::Calls | Row::Large));
     let python = if needs_grpc { tools.grpc_python()? } else { PathBuf::from("python3") };
     let mut script = script_command(Command::new(python), "bench/side_by_side.py");
     let values = rows.iter().filter(|&&row| row != Row::Minimal).filter_map(Row::to_possible_value);
     script.args(values.map(|value| value.get_name().to_owned()));
     script.arg(format!("--megabytes={}", args.megabytes.unwrap_or(DEFAULT_MEGABYTES)));
     script.arg(format!("--gigabytes={}", args.gigabytes.unwrap_or(DEFAULT_GIGABYTES)));
+    script.arg("--keys").args(args.keys.iter().map(u32::to_string));
     if rows.contains(&Row::Kubernetes) || rows.contains(&Row::Footprint) {
         let server = tools.api_server()?;
         versions.push(format!("Kubernetes {}", version(Command::new(&server).arg("--version"))?));

@@ -36,12 +36,14 @@ pub(super) fn run(bank: &Crate) -> Result<()> {
     wait_for_silent_members(&mut leader, |silent| silent == "[]").context("a moved member")
 }
 
-/// Runs the guide's `seats` module under a program that asserts its own results. Overwrites the program in `bank`.
+/// Runs the guide's `seats` module under a program that asserts its own results, and its simulation.
+/// Overwrites the program in `bank`.
 pub(super) fn test_seats(bank: &Crate, guide: &str) -> Result<()> {
     let checks = fs::read_to_string(workspace::root().join("xtask/library/seats_check.rs"))?;
     fs::write(bank.dir.join("src/seats.rs"), code_blocks(guide, "rust src/seats.rs").concat())?;
     fs::write(bank.dir.join("src/main.rs"), format!("{DENY_WARNINGS}{checks}"))?;
-    command::run(&mut bank.cargo(["run"]))
+    command::run(&mut bank.cargo(["run"]))?;
+    command::run(&mut bank.cargo(["test"]))
 }
 
 fn wait_for_silent_members(leader: &mut Replica, is_expected: impl Fn(&str) -> bool) -> Result<()> {

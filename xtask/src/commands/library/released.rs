@@ -14,7 +14,7 @@ use crate::{command, workspace};
 pub(super) const DENY_WARNINGS: &str = "#![deny(warnings)]\n";
 
 /// Returns a file of the last release.
-pub(super) fn read(path: &str) -> Result<String> {
+pub(crate) fn read(path: &str) -> Result<String> {
     command::output(workspace::command("git").args(["show", &format!("{}:{path}", last_release())]))
 }
 

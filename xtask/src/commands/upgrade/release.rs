@@ -8,19 +8,9 @@ use anyhow::{Context, Result};
 
 use crate::{command, workspace};
 
-/// A release from which a rolling upgrade is supported.
+/// A release whose nodes can be peers of this one.
 #[derive(Clone, Copy, Debug, Default, clap::ValueEnum)]
 pub(crate) enum Release {
-    #[value(name = "0.1.1")]
-    V0_1_1,
-    #[value(name = "0.1.2")]
-    V0_1_2,
-    #[value(name = "0.1.3")]
-    V0_1_3,
-    #[value(name = "0.1.4")]
-    V0_1_4,
-    #[value(name = "0.1.5")]
-    V0_1_5,
     #[value(name = "0.1.6")]
     V0_1_6,
     #[value(name = "0.1.7")]
@@ -33,34 +23,16 @@ pub(crate) enum Release {
 }
 
 impl Release {
-    /// Whether the release supports `kvd etcd`, and the `etcdutl`-style restore flags that preserve history.
-    pub(super) const fn supports_etcd_flags(self) -> bool {
-        !matches!(self, Self::V0_1_1)
-    }
-
-    /// Whether the release's `kvd etcd` creates and opens data directories with the `member/` layout.
-    pub(super) const fn has_member_layout(self) -> bool {
-        !matches!(self, Self::V0_1_1 | Self::V0_1_2 | Self::V0_1_3)
-    }
-
     /// The highest cluster version that the release supports.
     pub(super) const fn cluster_version(self) -> u32 {
         match self {
-            Self::V0_1_1 => 1,
-            Self::V0_1_2 => 3,
-            Self::V0_1_3 => 4,
-            Self::V0_1_4 | Self::V0_1_5 | Self::V0_1_6 => 5,
+            Self::V0_1_6 => 5,
             Self::V0_1_7 | Self::V0_1_8 | Self::V0_1_9 => 6,
         }
     }
 
     pub(super) const fn commit(self) -> &'static str {
         match self {
-            Self::V0_1_1 => "1b1be66",
-            Self::V0_1_2 => "d58f4f50",
-            Self::V0_1_3 => "f6d7e4df",
-            Self::V0_1_4 => "f00a2b5b",
-            Self::V0_1_5 => "ffbb4232",
             Self::V0_1_6 => "0039dea0",
             Self::V0_1_7 => "37b16055",
             Self::V0_1_8 => "b5382e0b",

@@ -32,6 +32,8 @@ pub(super) fn check(kvctl: &Kvctl, key: &str, dir: &Path) -> Result<()> {
         ensure!(is_complete, "kvctl {}: expected three nodes, found\n{output}", arguments.join(" "));
     }
     let backup = dir.join(format!("{key}.backup"));
+    // An earlier cluster's file would be kept.
+    _ = fs::remove_file(&backup);
     kvctl.run(&["snapshot", "save", &backup.to_string_lossy()])?;
     ensure!(fs::metadata(&backup)?.len() > 0, "{} is empty", backup.display());
     Ok(())

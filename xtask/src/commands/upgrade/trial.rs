@@ -19,7 +19,7 @@ use crate::cluster::{NodeStatus, STATUS_TIMEOUT};
 /// Users added during the trial: the first with `kvctl`, the second through the etcd API.
 const USERS: [&str; 2] = ["bob", "carol"];
 
-pub(super) fn test(dir: &Path, release: Release, bin_dirs: BinDirs<'_>, cli_mode: CliMode) -> Result<()> {
+pub(super) fn test(dir: &Path, bin_dirs: BinDirs<'_>, cli_mode: CliMode) -> Result<()> {
     let BinDirs { old, new } = bin_dirs;
     let (released, trial) = (Binary::plain(old), Binary::trial(new));
     let mut nodes = Nodes::plan(&dir.join("cluster"), 3, BASE_PORT, cli_mode)?;
@@ -30,8 +30,7 @@ pub(super) fn test(dir: &Path, release: Release, bin_dirs: BinDirs<'_>, cli_mode
 
     rolling_restart(&mut nodes, &writers, trial)?;
     // The guard is a regular file at a path where etcd needs a directory, so etcd cannot start on kvd's data.
-    let guard = if release.has_member_layout() { "member/snap" } else { "member" };
-    let has_guard = nodes.data_dir(0).join(guard).is_file();
+    let has_guard = nodes.data_dir(0).join("member/snap").is_file();
     ensure!(
         has_guard == (cli_mode == CliMode::Etcd),
         "`kvd etcd` must create the guard file that keeps etcd out of the data directory, and `kvd run` must not \
@@ -79,7 +78,7 @@ pub(super) fn test(dir: &Path, release: Release, bin_dirs: BinDirs<'_>, cli_mode
     drop(nodes);
 
     backups.iter().try_for_each(|backup| {
-        check_backup(backup, release, old, &data, &before_backups)
+        check_backup(backup, old, &data, &before_backups)
             .with_context(|| format!("restoring {} with the old release", backup.display()))
     })
 }
@@ -113,10 +112,7 @@ pub(super) fn test_new_directories(
         } else {
             ensure!(member.join("wal").is_dir(), "{} has no wal directory", member.display());
         }
-        if !binary.is_trial && !release.has_member_layout() {
-            nodes.expect_refusal(0, Binary::plain(old), "contains the data of etcd")?;
-            nodes.start(binary)?;
-        } else if version > release.cluster_version() {
+        if version > release.cluster_version() {
             nodes.expect_refusal(0, Binary::plain(old), "has version")?;
             nodes.start(binary)?;
         } else {
@@ -165,22 +161,21 @@ fn save_backups(nodes: &Nodes, new: &Path, dir: &Path) -> Result<[PathBuf; 3]> {
         ["kvctl", "http", "etcd"].map(|method| dir.join(format!("trial-{method}.backup"))),
         nodes.addresses(),
     );
-    nodes.kvctl(new).run(&["snapshot", "save", &files[0].to_string_lossy()])?;
+    // The file may be left from another cluster's trial.
+    nodes.kvctl(new).run(&["snapshot", "save", "--force", &files[0].to_string_lossy()])?;
     fs::write(&files[1], gateway::get(&addresses[1], "/snapshot")?)?;
     fs::write(&files[2], gateway::snapshot(&addresses[2])?)?;
     Ok(files)
 }
 
 /// Restores a backup with the old release, and checks its keys, history, lease, users and passwords.
-fn check_backup(backup: &Path, release: Release, old: &Path, data: &Data, written: &[Writes]) -> Result<()> {
+fn check_backup(backup: &Path, old: &Path, data: &Data, written: &[Writes]) -> Result<()> {
     let mut restored = Nodes::plan(&backup.with_file_name("restored"), 1, RESTORED_PORT, CliMode::Kvd)?;
-    restored.restore(old, backup, release.supports_etcd_flags())?;
+    restored.restore(old, backup, true)?;
     let (kvctl, pairs) = (restored.kvctl(old), data::read_from_all_nodes(old, &restored.addresses())?);
     written.iter().try_for_each(|writes| writes.check_puts(&pairs))?;
     data.check(&kvctl)?;
-    if release.supports_etcd_flags() {
-        data.check_history(&kvctl)?;
-    }
+    data.check_history(&kvctl)?;
     kvctl.run(&["auth", "enable"])?;
     USERS.iter().try_for_each(|user| data::check_login(&kvctl, user))
 }

@@ -1,22 +1,28 @@
 //! `kvctl user`, `role` and `auth`: manage authentication and RBAC.
 
-use std::io::{self, Write};
+mod roles;
 
-use anyhow::{Context, Result};
-use clap::{Args, Subcommand, ValueEnum};
-use kv_client::command::{AccessChange, AccessError, AccessList, Permission, ROOT, prefix_end};
-use kv_client::escape::shell_word;
-use kv_client::input::arguments::items;
-use kv_client::protocol::Refusal;
+use std::io::{self, Write};
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+use kv_client::command::{AccessChange, AccessError, AccessList, Permission, ROOT, Secret, prefix_end};
+use kv_client::internal::escape::shell_word;
+use kv_client::internal::input::arguments::items;
+use kv_client::internal::input::size::ByteSize;
+use kv_client::protocol::{Credentials, Refusal};
 use kv_client::{Cause, Client, Error, NodeError, Problem};
 use serde_json::json;
 
-use crate::exit::with_hints;
+use super::context;
+use crate::exit::{Usage, with_hints};
 use crate::format::{self, Format};
 use crate::options::Global;
 use crate::output;
 use crate::password;
 use crate::value::{Key, key_to_change};
+pub(crate) use roles::{explain_denial, usage_table};
 
 const SLOW_HASH_HINT: &str = "hashing a password can take a busy node several seconds, and continues after \
     --timeout, so the change may still take effect";
@@ -32,18 +38,14 @@ pub(crate) enum AuthCommand {
 #[derive(Debug, Subcommand)]
 pub(crate) enum UserCommand {
     /// Add a user. Prompts for the password, or reads it from standard input
-    Add {
-        /// User name
-        #[arg(value_parser = parse_user_name)]
-        name: String,
-        /// Comma-separated roles to grant. The root role has full access
-        #[arg(long = "role", value_delimiter = ',', value_name = "ROLE,..")]
-        roles: Vec<String>,
-    },
-    /// Change a user's password and log the user out everywhere
+    Add(AddUserArgs),
+    /// Change a user's password and log the user out everywhere. Any user may change its own
     Passwd {
         /// User name
         name: String,
+        /// Generate the password, and write it to this context file. If the file exists, use its password
+        #[arg(long, value_name = "FILE")]
+        save: Option<PathBuf>,
     },
     /// Remove a user
     Del {
@@ -66,6 +68,23 @@ pub(crate) enum UserCommand {
     },
     /// List the users with their roles
     List,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct AddUserArgs {
+    /// User name
+    #[arg(value_parser = parse_user_name)]
+    name: String,
+    /// Comma-separated roles to grant. The root role has full access
+    #[arg(long = "role", value_delimiter = ',', value_name = "ROLE,..")]
+    roles: Vec<String>,
+    /// Allow reading and writing the keys with this prefix, through a role with the user's name. Repeatable
+    #[arg(long = "prefix", value_name = "PREFIX")]
+    prefixes: Vec<Key>,
+    /// Generate the password, and write it to this context file with the endpoints and the CA. Repeating the command
+    /// keeps the password, and updates the rest
+    #[arg(long, value_name = "FILE")]
+    save: Option<PathBuf>,
 }
 
 fn parse_user_name(text: &str) -> Result<String, &'static str> {
@@ -105,7 +124,19 @@ pub(crate) enum RoleCommand {
         #[command(flatten)]
         keys: KeysArgs,
     },
-    /// List the roles with their permissions
+    /// Limit what a role's users may store and write. Reads, deletes and lease renewals always work
+    #[command(group = ArgGroup::new("limits").required(true).multiple(true))]
+    Limit {
+        /// Role name
+        name: String,
+        /// Limit on the keys that the role may write and the leases of its users, such as 200MiB. 0 removes it
+        #[arg(long, value_name = "SIZE", group = "limits")]
+        bytes: Option<ByteSize>,
+        /// Limit on what the role's users add to the log per second, such as 1MiB. 0 removes it
+        #[arg(long, value_name = "SIZE", group = "limits")]
+        write_rate: Option<ByteSize>,
+    },
+    /// List the roles with their permissions, and the usage of those with limits
     List,
 }
 
@@ -180,7 +211,71 @@ async fn resolve_roles(client: &Client, global: &Global, requested: Vec<String>)
 }
 
 /// Adds a user and then grants each role. If it stops halfway, the hints say how to finish.
-async fn add_user(client: &Client, global: &Global, name: &str, roles: Vec<String>) -> Result<()> {
+async fn add_user(client: &Client, global: &Global, args: AddUserArgs) -> Result<()> {
+    let AddUserArgs { name, roles, prefixes, save } = args;
+    let prefixes =
+        prefixes.into_iter().map(|prefix| key_to_change(Some(prefix))).collect::<Result<Vec<_>, _>>()?;
+    ensure!(prefixes.is_empty() || name != ROOT, Usage("root has access to all keys: remove --prefix"));
+    let permissions = Vec::from_iter(prefixes.into_iter().map(|start| Permission {
+        end: prefix_end(&start),
+        start,
+        read: true,
+        write: true,
+    }));
+    if !permissions.is_empty() {
+        check_own_role(&client.access().await?, &name, &permissions)?;
+    }
+    let mut roles = match &save {
+        Some(path) => {
+            let roles = resolve_roles(client, global, roles).await?;
+            context::add_user(client, global, &name, path).await?;
+            roles
+        }
+        None => add_with_typed_password(client, global, &name, roles).await?,
+    };
+    if !permissions.is_empty() {
+        permit(client, &name, permissions).await.context("the user was added, but may lack permissions")?;
+        roles.push(name.clone());
+    }
+    grant_roles(client, global, &name, &roles).await?;
+    save.map_or(Ok(()), |path| context::report(&path))
+}
+
+/// Refuses if using the existing role `name` would give the user, or anyone else, access that was not asked for.
+fn check_own_role(list: &AccessList, name: &str, wanted: &[Permission]) -> Result<()> {
+    let Some((_, permissions)) = list.roles.iter().find(|(role, _)| role == name) else { return Ok(()) };
+    let holders =
+        Vec::from_iter(list.users.iter().filter(|(_, roles)| roles.iter().any(|role| role == name)));
+    let is_held = holders.iter().any(|(user, _)| user == name);
+    let is_shared = holders.iter().any(|(user, _)| user != name);
+    let gives_more = !is_held && permissions.iter().any(|known| !wanted.contains(known));
+    let gains = wanted.iter().any(|new| !permissions.contains(new));
+    ensure!(
+        !(gives_more || (is_shared && gains)),
+        "--prefix would use the role {name:?}, which has other permissions or other users, so nothing was changed: \
+         delete that role, or grant it with --role"
+    );
+    Ok(())
+}
+
+/// Gives the role `name` the permissions, and creates the role if necessary.
+async fn permit(client: &Client, name: &str, permissions: Vec<Permission>) -> Result<()> {
+    if !client.access().await?.roles.iter().any(|(role, _)| role == name) {
+        client.change_access(AccessChange::AddRole { name: name.to_owned() }).await?;
+    }
+    for permission in permissions {
+        client.change_access(AccessChange::Permit { role: name.to_owned(), permission }).await?;
+    }
+    Ok(())
+}
+
+/// Returns the resolved `roles`, which are not granted yet.
+async fn add_with_typed_password(
+    client: &Client,
+    global: &Global,
+    name: &str,
+    roles: Vec<String>,
+) -> Result<Vec<String>> {
     let password = Some(password::read_new(name).await?);
     let roles = resolve_roles(client, global, roles).await?;
     if let Err(error) = client.change_access(AccessChange::AddUser { name: name.to_owned(), password }).await
@@ -203,6 +298,10 @@ async fn add_user(client: &Client, global: &Global, name: &str, roles: Vec<Strin
         hints.extend(roles.iter().map(|role| grant_hint(global, name, role)));
         return Err(with_hints(error, hints));
     }
+    Ok(roles)
+}
+
+async fn grant_roles(client: &Client, global: &Global, name: &str, roles: &[String]) -> Result<()> {
     for (index, role) in roles.iter().enumerate() {
         let grant = AccessChange::GrantRole { user: name.to_owned(), role: role.clone() };
         if let Err(error) = client.change_access(grant).await {
@@ -214,9 +313,26 @@ async fn add_user(client: &Client, global: &Global, name: &str, roles: Vec<Strin
     Ok(())
 }
 
-async fn set_password(client: &Client, name: String) -> Result<()> {
-    let password = password::read_new(&name).await?;
-    client.change_access(AccessChange::SetPassword { name, password }).await.map_err(|error| {
+/// A user without the root role may change only its own password, by proving that it knows the current one.
+pub(super) async fn set_password(
+    client: &Client,
+    global: &Global,
+    name: String,
+    password: Secret,
+) -> Result<()> {
+    let AccessList { enabled, users, .. } = client.access().await?;
+    let is_own = enabled
+        && matches!(&users[..], [(own, roles)] if *own == name && !roles.iter().any(|role| role == ROOT));
+    let changed = match &global.login.credentials {
+        Some(Credentials::Password { password: current, .. }) if is_own => {
+            client.change_password(current.clone(), password).await
+        }
+        _ if is_own => {
+            return Err(Usage("to change your own password, log in with the current one: add --user").into());
+        }
+        _ => client.change_access(AccessChange::SetPassword { name, password }).await,
+    };
+    changed.map_err(|error| {
         let hints = slow_hash_hints(&error);
         with_hints(error, hints)
     })
@@ -241,8 +357,14 @@ fn grant_hint(global: &Global, user: &str, role: &str) -> String {
 
 pub(crate) async fn user(client: &Client, global: &Global, command: UserCommand) -> Result<()> {
     let change = match command {
-        UserCommand::Add { name, roles } => return add_user(client, global, &name, roles).await,
-        UserCommand::Passwd { name } => return set_password(client, name).await,
+        UserCommand::Add(args) => return add_user(client, global, args).await,
+        UserCommand::Passwd { name, save: Some(path) } => {
+            return context::set_password(client, global, name, &path).await;
+        }
+        UserCommand::Passwd { name, save: None } => {
+            let password = password::read_new(&name).await?;
+            return set_password(client, global, name, password).await;
+        }
         UserCommand::Del { name } => AccessChange::RemoveUser { name },
         UserCommand::Grant { name, role } => AccessChange::GrantRole { user: name, role },
         UserCommand::Revoke { name, role } => AccessChange::RevokeRole { user: name, role },
@@ -265,7 +387,12 @@ pub(crate) async fn role(client: &Client, output: Option<Format>, command: RoleC
             let (start, end) = keys.range()?;
             AccessChange::Forbid { role: name, start, end }
         }
-        RoleCommand::List => return list_roles(&client.access().await?, output),
+        RoleCommand::Limit { name, bytes, write_rate } => {
+            ensure!(name != ROOT, Usage("the root role has no limits"));
+            let [bytes, write_rate] = [bytes, write_rate].map(|size| size.map(ByteSize::bytes));
+            AccessChange::Limit { role: name, bytes, write_rate }
+        }
+        RoleCommand::List => return roles::list(client, output).await,
     };
     Ok(client.change_access(change).await?)
 }
@@ -285,64 +412,4 @@ fn list_users(list: &AccessList, global: &Global) -> Result<()> {
         say!("Authentication is disabled, so every client has full access. To enable it, run {enable}");
     }
     Ok(())
-}
-
-fn list_roles(list: &AccessList, output: Option<Format>) -> Result<()> {
-    let mut out = io::stdout();
-    if Format::or_default(output) == Format::Json {
-        for (name, permissions) in &list.roles {
-            let permission = |permission: &Permission| {
-                let Permission { start, end, read, write } = permission;
-                json!({ "start": format::text(start), "end": format::text(end), "read": read, "write": write })
-            };
-            let permissions: Vec<_> = permissions.iter().map(permission).collect();
-            output::json(&mut out, &json!({ "name": name, "permissions": permissions }))?;
-        }
-        return Ok(());
-    }
-    let rows = list.roles.iter().flat_map(|(name, permissions)| {
-        let row = |permission: &Permission| {
-            [name.clone(), format_rights(permission).to_owned(), format_key_range(permission)]
-        };
-        let empty_row = permissions.is_empty().then(|| [name.clone(), "nothing".to_owned(), String::new()]);
-        permissions.iter().map(row).chain(empty_row).collect::<Vec<_>>()
-    });
-    Ok(writeln!(out, "{}", format::table(["ROLE", "MAY", "KEYS"], rows))?)
-}
-
-const fn format_rights(permission: &Permission) -> &'static str {
-    match (permission.read, permission.write) {
-        (true, true) => "read, write",
-        (false, true) => "write",
-        _ => "read",
-    }
-}
-
-/// Formats a permission's key range as the user would type it for `role allow`.
-fn format_key_range(Permission { start, end, .. }: &Permission) -> String {
-    let first = format::cell(start);
-    match end.strip_suffix(&[0]) {
-        _ if start.is_empty() && end.is_empty() => "--all".to_owned(),
-        _ if prefix_end(start) == *end => format!("\"{first}\" --prefix"),
-        Some(key) if key == start => format!("\"{first}\""),
-        _ if end.is_empty() => format!("from \"{first}\""),
-        _ => format!("from \"{first}\" to before \"{}\"", format::cell(end)),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_keys_of_a_permission_are_shown_as_arguments() {
-        let display = |key: Option<&str>, prefix| {
-            let keys = KeysArgs { key: key.map(|key| Key(key.into())), prefix, all: key.is_none() };
-            let (start, end) = keys.range().unwrap();
-            format_key_range(&Permission { start, end, ..Permission::default() })
-        };
-        assert_eq!(display(Some("a"), false), "\"a\"");
-        assert_eq!(display(Some("a/"), true), "\"a/\" --prefix");
-        assert_eq!(display(None, false), "--all");
-    }
 }

@@ -3,13 +3,14 @@
 mod background;
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
 use hdrhistogram::Histogram;
 use kv_client::Client;
+use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngExt};
 use serde::Serialize;
@@ -134,7 +135,7 @@ pub(crate) async fn bench(clients: &mut Vec<Client>, global: &Global, args: Benc
         joined.context("a benchmark task failed")?;
     }
     background.stop().await?;
-    let mut tally = load.tally.lock().expect("all callers are done");
+    let mut tally = load.tally.lock();
     // Count the time since the last success as a gap too.
     tally.record_success(load.end);
     print(global.output, &args, connections, &tally)?;
@@ -194,7 +195,7 @@ impl Workload {
     /// and ended before the end of the benchmark.
     fn record(&self, started: Instant, result: Result<(), kv_client::Error>) {
         let now = Instant::now();
-        let mut tally = self.tally.lock().expect("no caller panics while holding the lock");
+        let mut tally = self.tally.lock();
         if result.is_ok() {
             tally.record_success(now.min(self.end));
         }

@@ -2,24 +2,20 @@
 
 use std::fs::OpenOptions;
 use std::io::{ErrorKind, Write};
+use std::ops::Range;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
-use kv_client::escape::printable;
-use kv_client::input::arguments::items;
-use kv_client::tls::{NODE_NAME, expiries_in, read_pem};
-use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PublicKeyData,
-};
+use kv_client::internal::authority::{Authority, AuthorityError, CA_NAME, Issued, Subject};
+use kv_client::internal::escape::printable;
+use kv_client::internal::input::arguments::items;
+use raft_net::internal::read_pem;
 
 use crate::output;
 
-/// The common name of the certificate authority (CA).
-const CA_NAME: &str = "kvd authority";
 const CA_FILE_STEM: &str = "ca";
 
 /// The lifetime of the CA certificate.
@@ -48,6 +44,10 @@ pub(crate) enum CertCommand {
     Client {
         #[command(flatten)]
         common: Common,
+        /// Put NAME in the organisation (O) instead of the common name (CN). With --client-cert-users, JSON clients
+        /// such as Patroni need such a certificate, and log in with a password
+        #[arg(long)]
+        no_common_name: bool,
     },
 }
 
@@ -65,14 +65,12 @@ pub(crate) struct Common {
 }
 
 pub(crate) fn cert(command: CertCommand) -> Result<()> {
-    let (common, alt_names, usages) = match command {
-        CertCommand::Node { common, hosts } => {
-            let mut hosts = items(hosts);
-            hosts.push(NODE_NAME.to_owned());
-            // A node also connects to other nodes, so its certificate must be valid for a TLS client too.
-            (common, hosts, vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth])
+    let (subject, common) = match command {
+        CertCommand::Node { common, hosts } => (Subject::Node(common.name.clone(), items(hosts)), common),
+        CertCommand::Client { common, no_common_name: true } => {
+            (Subject::UnnamedClient(common.name.clone()), common)
         }
-        CertCommand::Client { common } => (common, Vec::new(), vec![ExtendedKeyUsagePurpose::ClientAuth]),
+        CertCommand::Client { common, .. } => (Subject::Client(common.name.clone()), common),
     };
     let Common { name, dir, days } = common;
     std::fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
@@ -84,35 +82,36 @@ pub(crate) fn cert(command: CertCommand) -> Result<()> {
             path.display()
         );
     }
-    let issuer = load_or_create_ca(&dir, days)?;
-    let mut params = params(&name, alt_names, days)?;
-    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    params.extended_key_usages = usages;
-    // Strict verifiers, such as Python 3.13's, require this extension.
-    params.use_authority_key_identifier_extension = true;
-    let key = KeyPair::generate()?;
-    save(&dir, &name, &params.signed_by(&key, &issuer)?.pem(), &key)
+    let authority = load_or_create_ca(&dir, days)?;
+    save(&dir, &name, &authority.issue(&subject, validity(days))?)
 }
 
-/// Checks that `key` belongs to a CA in the file at `path`, which holds two CAs during a rotation. That CA must not have
-/// expired, and gets a warning if it expires within `days`. It must be named [`CA_NAME`], because new certificates
-/// always give that name as their issuer.
-fn check_ca(path: &Path, key: &KeyPair, days: u32) -> Result<()> {
-    let mut certificates = expiries_in(path);
-    let path = printable(&path.to_string_lossy()).into_owned();
-    certificates.retain(|ca| ca.public_key == key.subject_public_key_info());
-    ensure!(
-        !certificates.is_empty(),
-        "{path} is missing, or has no certificate for the {CA_FILE_STEM}-key.pem beside it: copy both files of the \
-         current CA into this directory, or use that CA's --dir"
-    );
-    let kvctl_cas = certificates.iter().filter(|ca| ca.subject == format!("CN={CA_NAME}"));
-    let Some(expiry) = kvctl_cas.map(|ca| ca.at).max() else {
-        bail!(
-            "{path} is not a CA created by kvctl: sign with the tool that created it, or choose another --dir"
-        );
+/// The CA must not have expired, and gets a warning if it expires within `days`.
+fn load_or_create_ca(dir: &Path, days: u32) -> Result<Authority> {
+    let [certificate, key_path] = cert_and_key_paths(dir, CA_FILE_STEM);
+    let key = match read_pem(&key_path) {
+        Ok(key) => key,
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            ensure!(
+                !certificate.exists(),
+                "{} is missing. This CA key is needed to sign the cluster's certificates",
+                key_path.display()
+            );
+            let created = Authority::create(CA_NAME, validity(CA_DAYS))?;
+            save(dir, CA_FILE_STEM, &created)?;
+            return Ok(Authority::new(&created.certificate, &created.key)?);
+        }
+        Err(error) => return Err(error).with_context(|| key_path.display().to_string()),
     };
-    let Ok(remaining) = expiry.duration_since(SystemTime::now()) else {
+    let path = printable(&certificate.to_string_lossy()).into_owned();
+    let authority = match Authority::new(&read_pem(&certificate).unwrap_or_default(), &key) {
+        Err(AuthorityError::OtherKey) => bail!(
+            "{path} is missing, or has no certificate for the {CA_FILE_STEM}-key.pem beside it: copy both files of the \
+             current CA into this directory, or use that CA's --dir"
+        ),
+        loaded => loaded.with_context(|| format!("cannot use {path}"))?,
+    };
+    let Ok(remaining) = authority.expiry.duration_since(SystemTime::now()) else {
         bail!(
             "the CA {path} has expired: create a new CA with another --dir, and install it on all nodes and clients"
         );
@@ -123,43 +122,12 @@ fn check_ca(path: &Path, key: &KeyPair, days: u32) -> Result<()> {
             "warning: the CA {path} expires in {remaining} days, and the new certificate will stop working then"
         );
     }
-    Ok(())
+    Ok(authority)
 }
 
-fn load_or_create_ca(dir: &Path, days: u32) -> Result<Issuer<'static, KeyPair>> {
-    let mut params = params(CA_NAME, Vec::new(), CA_DAYS)?;
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let [certificate, path] = cert_and_key_paths(dir, CA_FILE_STEM);
-    let key = match read_pem(&path) {
-        Ok(pem) => {
-            let key = KeyPair::from_pem(&pem).with_context(|| path.display().to_string())?;
-            check_ca(&certificate, &key, days)?;
-            key
-        }
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            ensure!(
-                !certificate.exists(),
-                "{} is missing. This CA key is needed to sign the cluster's certificates",
-                path.display()
-            );
-            let key = KeyPair::generate()?;
-            save(dir, CA_FILE_STEM, &params.self_signed(&key)?.pem(), &key)?;
-            key
-        }
-        Err(error) => return Err(error).with_context(|| path.display().to_string()),
-    };
-    Ok(Issuer::new(params, key))
-}
-
-fn params(name: &str, alt_names: Vec<String>, days: u32) -> Result<CertificateParams> {
-    let mut params = CertificateParams::new(alt_names)?;
+fn validity(days: u32) -> Range<SystemTime> {
     let now = SystemTime::now();
-    params.distinguished_name.remove(DnType::CommonName);
-    params.distinguished_name.push(DnType::CommonName, name);
-    params.not_before = (now - MAX_CLOCK_SKEW).into();
-    params.not_after = (now + DAY * days).into();
-    Ok(params)
+    now - MAX_CLOCK_SKEW..now + DAY * days
 }
 
 fn cert_and_key_paths(dir: &Path, name: &str) -> [PathBuf; 2] {
@@ -167,9 +135,9 @@ fn cert_and_key_paths(dir: &Path, name: &str) -> [PathBuf; 2] {
 }
 
 /// Writes a certificate and its key. Existing files are never replaced.
-fn save(dir: &Path, name: &str, certificate: &str, key: &KeyPair) -> Result<()> {
+fn save(dir: &Path, name: &str, issued: &Issued) -> Result<()> {
     let paths = cert_and_key_paths(dir, name);
-    let contents = [(certificate, 0o644), (&*key.serialize_pem(), 0o600)];
+    let contents = [(&issued.certificate, 0o644), (&issued.key, 0o600)];
     // The key is written last, because `load_or_create_ca` assumes that the certificate exists if the key exists.
     for (path, (text, mode)) in paths.iter().zip(contents) {
         let created = OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
@@ -187,7 +155,8 @@ mod tests {
     use super::*;
 
     fn issue(dir: &Path, name: &str) -> Result<()> {
-        cert(CertCommand::Client { common: Common { name: name.to_owned(), dir: dir.to_owned(), days: 1 } })
+        let common = Common { name: name.to_owned(), dir: dir.to_owned(), days: 1 };
+        cert(CertCommand::Client { common, no_common_name: false })
     }
 
     #[test]
@@ -211,12 +180,9 @@ mod tests {
     fn an_expired_or_foreign_ca_is_rejected() {
         for (name, reason) in [(CA_NAME, "has expired"), ("other", "not a CA created by kvctl")] {
             let dir = tempfile::tempdir().unwrap();
-            let key = KeyPair::generate().unwrap();
-            let mut expired = params(name, Vec::new(), 0).unwrap();
-            expired.not_after = (SystemTime::now() - MAX_CLOCK_SKEW / 2).into();
-            save(dir.path(), CA_FILE_STEM, &expired.self_signed(&key).unwrap().pem(), &key).unwrap();
-            let common = Common { name: "alice".to_owned(), dir: dir.path().to_owned(), days: 1 };
-            let refusal = cert(CertCommand::Client { common }).unwrap_err().to_string();
+            let expired = validity(0).start..SystemTime::now() - MAX_CLOCK_SKEW / 2;
+            save(dir.path(), CA_FILE_STEM, &Authority::create(name, expired).unwrap()).unwrap();
+            let refusal = format!("{:#}", issue(dir.path(), "alice").unwrap_err());
             assert!(refusal.contains(reason) && !dir.path().join("alice.pem").exists(), "{refusal}");
         }
     }

@@ -1,6 +1,10 @@
 //! `kvctl doctor`: samples all nodes for a few seconds, and prints each problem with its remedy.
 
 mod checklist;
+mod report;
+#[cfg(test)]
+mod tests;
+mod usage;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,9 +13,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Result;
 use clap::Args;
-use kv_client::escape::printable;
+use kv_client::internal::escape::printable;
 use kv_client::protocol::{Durations, HelloRefusal, MemberStatus, NodeStatus, Role, times};
 use kv_client::{Client, Expect, NodeError, Problem};
+use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
 use super::snapshot::locked_out_users;
@@ -22,7 +27,7 @@ use crate::diagnosis::{
 };
 use crate::exit::Kind;
 use crate::options::Global;
-use crate::output;
+use report::Report;
 
 /// An fsync that takes longer than this is reported as slow.
 const SLOW_SYNC: Duration = Duration::from_millis(20);
@@ -33,6 +38,9 @@ const SLOW_STAGE: Duration = Duration::from_millis(20);
 
 /// A node is considered CPU-starved if its timers often fire late by more than this.
 const MAX_TIMER_DELAY: Duration = Duration::from_millis(20);
+
+/// The most free space that a small store needs, for its log. A large disk can be 95% full and still have far more.
+const MAX_HEADROOM_BYTES: u64 = 1 << 30;
 
 /// The round trips that must fit into the election timeout: the pre-vote and the vote.
 const ELECTION_ROUND_TRIPS: u32 = 2;
@@ -63,7 +71,7 @@ pub(crate) struct DoctorArgs {
     seconds: u64,
 }
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, Serialize)]
 struct Finding {
     /// The name of the node, or `None` if the problem concerns the whole cluster.
     node: Option<String>,
@@ -103,6 +111,7 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     let remedy = diagnosis::remedy(&after);
     let has_leader = diagnosis::find_leader(&after).is_some();
     let mut findings = check_reachability(&after, &global.endpoints);
+    let mut preface = Vec::new();
     if let Some(problem) = diagnosis::reachability_note(&after) {
         let is_direct =
             |node: &StatusResult| node.status.is_ok() && node.reachability == Reachability::Direct;
@@ -112,7 +121,7 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
             let remedy = "Check the advertised client addresses, and the firewall.";
             findings.push(Finding::new(None, problem, remedy));
         } else {
-            output::message(format_args!("Note: {problem}\n"))?;
+            preface.push(format!("Note: {problem}"));
         }
     }
     let live_endpoint = after
@@ -124,34 +133,32 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     let nodes = pair_samples(before, after, &local_clock_ms);
     if !has_leader {
         let problem = if live_endpoint.is_some() { "The cluster has no leader" } else { "No node answers" };
-        output::message(format_args!("{problem}: {remedy}\n"))?;
+        preface.push(format!("{problem}: {remedy}"));
     }
     // A trial upgrade is deliberate, so it is not reported as a problem.
     let finish = global.subcommand("upgrade finish");
     if let Some(notice) = upgrade::notice(nodes.iter().map(|node| &node.after), &finish) {
-        output::message(format_args!("{}\n", printable(&notice)))?;
+        preface.push(printable(&notice).into_owned());
     }
     findings.extend(reported);
     findings.extend(check_nodes(&nodes));
     findings.extend(check_passwords(global, live_endpoint).await);
-    for finding in &findings {
-        output::message(format_args!("{finding}\n"))?;
+    let leader = nodes.iter().find(|node| node.after.role == Role::Leader);
+    if let Some(leader) = leader {
+        findings.extend(usage::findings(&client.role_usage().await.unwrap_or_default(), &leader.after.store));
     }
-    for note in notes {
-        output::message(format_args!("Note: {}\n", printable(&note)))?;
-    }
-    if findings.is_empty() && nodes.iter().any(|node| node.after.role == Role::Leader) {
-        output::message(format_args!("No problem found on {} nodes.", nodes.len()))?;
-        return Ok(0);
-    }
-    if has_leader && let Some(cause) = slow_login {
-        output::message(format_args!("The measurement is incomplete: {cause}"))?;
-    } else if has_leader && findings.is_empty() {
-        output::message(
-            "The measurement is incomplete: the leader did not respond at its start. Run it again.",
-        )?;
-    }
-    Ok(Kind::Other.into())
+    let healthy = findings.is_empty() && leader.is_some();
+    let conclusion = match slow_login {
+        _ if healthy => Some(format!("No problem found on {} nodes.", nodes.len())),
+        Some(cause) if has_leader => Some(format!("The measurement is incomplete: {cause}")),
+        _ if has_leader && findings.is_empty() => Some(
+            "The measurement is incomplete: the leader did not respond at its start. Run it again."
+                .to_owned(),
+        ),
+        _ => None,
+    };
+    Report { healthy, preface, problems: findings, notes, conclusion }.print(global)?;
+    Ok(if healthy { 0 } else { Kind::Other.into() })
 }
 
 const NOT_READY_REMEDY: &str = "Look up this message in troubleshooting.md.";
@@ -176,7 +183,7 @@ fn reported_problems(statuses: &[StatusResult]) -> Vec<Finding> {
         let Some(status) = node.status.as_ref().ok().filter(|status| seen.insert(&status.node_id)) else {
             continue;
         };
-        for problem in &node.problems {
+        for problem in &status.problems {
             let remedy = format!("Follow the runbook at {}", printable(&problem.runbook));
             findings.push(Finding::new(Some(&status.name), problem.to_string(), &remedy));
         }
@@ -343,7 +350,7 @@ fn node_findings(node: &NodeSample) -> Vec<Finding> {
         problem,
         "Give the node more CPU time, or move other workloads off its machine.",
     );
-    let needed = (2 * store.bytes).max(disk.size_bytes / 20);
+    let needed = (2 * store.bytes).max((disk.size_bytes / 20).min(MAX_HEADROOM_BYTES));
     let problem = format!("the disk has only {} MB free", disk.free_bytes >> 20);
     report_if(disk.size_bytes > 0 && disk.free_bytes < needed, problem, "Add disk space, or delete keys.");
     let problem =
@@ -447,138 +454,5 @@ impl fmt::Display for Finding {
             write!(f, "{}: ", printable(node))?;
         }
         write!(f, "{}\n  {}", printable(&self.problem), self.remedy)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::io;
-
-    use super::*;
-
-    /// A healthy node, with 100 short durations in each histogram.
-    fn node(name: &str) -> NodeSample {
-        let names = [times::SYNC, times::DELAY, times::QUORUM];
-        let durations = Durations { counts: [vec![0, 100], vec![0; 20]].concat() };
-        let after = NodeStatus {
-            name: name.to_owned(),
-            node_id: name.to_owned(),
-            durations: names.map(|name| (name.to_owned(), durations.clone())).into(),
-            ..NodeStatus::default()
-        };
-        NodeSample { before: NodeStatus::default(), after, local_clock_ms: 0..0 }
-    }
-
-    /// Adds many durations of about 30 ms to the histogram with this name.
-    fn add_slow_samples(node: &mut NodeSample, name: &str) {
-        node.after.durations.get_mut(name).unwrap().counts[11] = 900;
-    }
-
-    fn cluster() -> [NodeSample; 3] {
-        let mut nodes = ["n1", "n2", "n3"].map(node);
-        let member = |name: &str| MemberStatus {
-            name: name.to_owned(),
-            node_id: name.to_owned(),
-            voter: true,
-            round_trip_micros: Some(200),
-            ..MemberStatus::default()
-        };
-        nodes[0].after.role = Role::Leader;
-        nodes[0].after.members = vec![member("n2"), member("n3")];
-        nodes
-    }
-
-    fn problems(nodes: &[NodeSample]) -> Vec<String> {
-        check_nodes(nodes).into_iter().map(|finding| finding.to_string()).collect()
-    }
-
-    #[test]
-    fn reports_the_cause_of_slow_writes() {
-        assert_eq!(problems(&cluster()), Vec::<String>::new());
-        let mut disk = cluster();
-        add_slow_samples(&mut disk[1], times::SYNC);
-        let found = problems(&disk);
-        assert!(found.len() == 1 && found[0].starts_with("n2: the disk is slow"), "{found:?}");
-
-        let mut network = cluster();
-        network[0].after.members[1].round_trip_micros = Some(300_000);
-        let found = problems(&network);
-        assert!(found.len() == 1 && found[0].contains("the network between n1 and n3 is slow"), "{found:?}");
-
-        add_slow_samples(&mut network[0], times::QUORUM);
-        assert!(problems(&network)[1].contains("in the \"quorum\" stage"));
-
-        // A node with too little CPU time also syncs and answers slowly. `doctor` must report only the lack
-        // of CPU time, which causes the other symptoms.
-        let mut starved = cluster();
-        starved[0].after.members[1].round_trip_micros = Some(300_000);
-        add_slow_samples(&mut starved[2], times::SYNC);
-        add_slow_samples(&mut starved[2], times::DELAY);
-        let found = problems(&starved);
-        assert!(found.len() == 1 && found[0].contains("n3: the process gets too little CPU"), "{found:?}");
-    }
-
-    #[test]
-    fn latency_within_the_election_timeout_is_not_reported() {
-        let cases = [("500ms", 19_000, 0), ("500ms", 150_000, 0), ("1s", 400_000, 0), ("500ms", 400_000, 3)];
-        for (election_timeout, micros, expected) in cases {
-            let mut nodes = cluster();
-            for node in &mut nodes {
-                node.after.shared_settings.insert("election-timeout".to_owned(), election_timeout.to_owned());
-            }
-            let leader = &mut nodes[0].after;
-            for member in &mut leader.members {
-                member.round_trip_micros = Some(micros);
-            }
-            let bucket = (0..20_usize).find(|bucket| 16_u64 << bucket >= micros).unwrap();
-            leader.durations.get_mut(times::QUORUM).unwrap().counts[bucket] = 900;
-            assert_eq!(problems(&nodes).len(), expected, "{micros} µs: {:?}", problems(&nodes));
-        }
-    }
-
-    #[test]
-    fn reports_stalled_members_and_cluster_mismatches() {
-        let mut nodes = cluster();
-        let leader = &mut nodes[0];
-        leader.after.members.iter_mut().for_each(|member| member.match_index = Some(10));
-        leader.after.log.commit_index = 10;
-        leader.before = leader.after.clone();
-        assert_eq!(problems(&nodes), Vec::<String>::new(), "an idle cluster needs no progress");
-        (nodes[0].after.log.commit_index, nodes[0].after.members[0].match_index) = (60, Some(59));
-        let found = problems(&nodes);
-        assert!(found.len() == 1 && found[0].starts_with("n3: is not making progress"), "{found:?}");
-
-        (nodes[0].after.cluster_id, nodes[1].after.cluster_id) = (Some("a".into()), Some("b".into()));
-        assert!(problems(&nodes)[0].contains("different clusters: a on n1, b on n2"));
-    }
-
-    #[test]
-    fn a_certificate_name_mismatch_is_not_reported_as_expiry() {
-        for (reason, is_expired) in [("is not valid for name \"node.kvd\"", false), ("has expired", true)] {
-            let error = io::Error::new(
-                io::ErrorKind::InvalidData,
-                format!("the certificate \"CN=node.kvd\" {reason}"),
-            );
-            let address = "n1:7101".to_owned();
-            let status =
-                Err(NodeError { address: address.clone(), problem: Problem::Unreachable(error.into()) });
-            let statuses = [StatusResult::new(address, status, Reachability::Direct)];
-            for remedy in [diagnosis::remedy(&statuses), check_reachability(&statuses, &[]).remove(0).remedy]
-            {
-                assert_eq!(remedy.contains("expired"), is_expired, "{remedy}");
-                assert_eq!(remedy.contains("--tls-verify-host"), !is_expired, "{remedy}");
-            }
-        }
-    }
-
-    #[test]
-    fn reports_mismatched_settings_with_their_values() {
-        let mut nodes = cluster();
-        for (node, value) in nodes.iter_mut().zip(["500ms", "500ms", "1s"]) {
-            node.after.shared_settings.insert("election-timeout".to_owned(), value.to_owned());
-        }
-        let found = problems(&nodes);
-        assert_eq!(found.len(), 1, "{found:?}");
-        assert!(found[0].starts_with("--election-timeout differs: 500ms on n1, 500ms on n2, 1s on n3"));
     }
 }

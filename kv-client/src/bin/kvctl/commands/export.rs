@@ -25,7 +25,7 @@ pub(crate) struct ExportArgs {
     file: PathBuf,
     /// Export only keys with this prefix
     #[arg(long, default_value = "")]
-    prefix: Key,
+    pub(crate) prefix: Key,
     #[command(flatten)]
     read: ReadArgs,
 }

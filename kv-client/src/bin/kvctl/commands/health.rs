@@ -2,11 +2,13 @@
 
 use anyhow::{Context, Result};
 use clap::Args;
-use kv_client::escape::printable;
+use kv_client::internal::escape::printable;
+use serde_json::json;
 use tokio::time::timeout;
 
 use crate::clients::connector;
 use crate::exit::Kind;
+use crate::format::Format;
 use crate::options::Global;
 use crate::output;
 use crate::pages;
@@ -26,12 +28,19 @@ pub(crate) async fn health(global: &Global, args: &HealthArgs) -> Result<u8> {
     for endpoint in &global.endpoints {
         let probe =
             timeout(global.timeout, pages::request(&*connector, global, endpoint, path, "a healthy status"));
-        match probe.await.context("the request timed out").flatten() {
-            Ok(_) => output::message(format_args!("{} is {state}", printable(endpoint)))?,
-            Err(error) => {
-                say!("error: {}", printable(&format!("{endpoint}{path}: {error:#}")));
-                code = Kind::Unavailable.into();
+        let error =
+            probe.await.context("the request timed out").flatten().err().map(|error| format!("{error:#}"));
+        match &error {
+            _ if global.output == Some(Format::Json) => {
+                output::json_message(
+                    &json!({ "endpoint": endpoint, "healthy": error.is_none(), "error": error }),
+                )?;
             }
+            None => output::message(format_args!("{} is {state}", printable(endpoint)))?,
+            Some(error) => say!("error: {}", printable(&format!("{endpoint}{path}: {error}"))),
+        }
+        if error.is_some() {
+            code = Kind::Unavailable.into();
         }
     }
     Ok(code)

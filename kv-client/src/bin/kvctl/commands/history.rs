@@ -1,15 +1,17 @@
 //! `kvctl history`: lists recent changes to a key or prefix, and suggests commands to undo deletes.
 
+mod audit;
 mod objects;
 
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::io::{self, BufWriter, Write};
 
 use anyhow::Result;
 use clap::{Args, value_parser};
 use kv_client::Client;
-use kv_client::browsing::{CHANGES_PATH, Changes, Kind, MOST_ROWS, Number, Revision};
-use kv_client::escape::{shell_bytes, shell_option};
+use kv_client::internal::browsing::{CHANGES_PATH, Changes, Kind, MOST_ROWS, Number, Revision};
+use kv_client::internal::escape::{shell_bytes, shell_option};
 use kv_client::protocol::Consistency;
 use serde::Serialize;
 
@@ -28,7 +30,7 @@ const NAMESPACE_PREFIX: &str = "/registry/namespaces/";
 #[derive(Debug, Args)]
 pub(crate) struct HistoryArgs {
     /// The key
-    key: Key,
+    pub(crate) key: Key,
     /// List changes to all keys that start with KEY; an empty KEY means all keys
     #[arg(long)]
     prefix: bool,
@@ -41,6 +43,12 @@ pub(crate) struct HistoryArgs {
     /// List only the revisions that deleted a key
     #[arg(long)]
     only_deletes: bool,
+    /// Show each change's user and time, from this time on ("8d ago"). Reads the continuous backup
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
+    since: Option<String>,
+    /// Location of the continuous backup, as seen from this machine [default: the nodes' --backup-to]
+    #[arg(long, value_name = "TARGET", requires = "since")]
+    from: Option<OsString>,
     #[command(flatten)]
     freshness: ConsistencyArgs,
 }
@@ -60,6 +68,9 @@ pub(crate) async fn history(client: &Client, global: &Global, args: HistoryArgs)
     if args.key.0.is_empty() && !args.prefix {
         return Err(Usage("the key is empty: add --prefix to list the changes of all keys").into());
     }
+    if let Some(since) = &args.since {
+        return audit::history(client, global, &args, since).await;
+    }
     let mut reader = Reader::new(client, global, &args.freshness)?;
     let selector = format!("{}={}", if args.prefix { "prefix" } else { "key" }, encode_key(&args.key.0));
     let max_revisions = usize::try_from(args.limit).unwrap_or(usize::MAX);
@@ -68,14 +79,12 @@ pub(crate) async fn history(client: &Client, global: &Global, args: HistoryArgs)
     let mut next = Some(args.before.unwrap_or(u64::MAX));
     let mut oldest = 0;
     while let Some(before) = next.filter(|_| revisions.len() < max_revisions) {
-        // kvd 0.1.5 ignores `only_deletes`, so request full pages and also filter them here.
-        let limit = if only_deletes { MOST_ROWS } else { MOST_ROWS.min(args.limit - revisions.len() as u64) };
+        let limit = MOST_ROWS.min(args.limit - revisions.len() as u64);
         let query = format!("{selector}&before={before}&limit={limit}&only_deletes={only_deletes}");
         let page = reader.page::<Changes>(CHANGES_PATH, &query).await?;
         oldest = page.oldest_revision.0;
         next = page.contents.next.map(|Number(revision)| revision);
-        revisions
-            .extend(page.contents.revisions.into_iter().filter(|entry| !only_deletes || has_deletes(entry)));
+        revisions.extend(page.contents.revisions);
     }
     if revisions.len() > max_revisions {
         revisions.truncate(max_revisions);

@@ -5,7 +5,7 @@ use std::io;
 use anyhow::Result;
 use clap::{Args, Subcommand};
 use kv_client::Client;
-use kv_client::escape::printable;
+use kv_client::internal::escape::printable;
 use serde_json::json;
 
 use super::member::{Roster, parse_id};

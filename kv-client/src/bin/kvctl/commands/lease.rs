@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Subcommand;
-use kv_client::escape::printable;
-use kv_client::input::arguments::trim;
+use kv_client::internal::escape::printable;
+use kv_client::internal::input::arguments::trim;
 use kv_client::{Client, Error};
 use serde_json::json;
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::Args;
-use kv_client::escape::{printable, printable_bytes};
+use kv_client::internal::escape::{printable, printable_bytes};
 use kv_client::{Client, Lock};
 use tokio::process::Command;
 use tokio::time::timeout;
@@ -44,7 +44,7 @@ the fencing token to every resource that the lock protects. For example, this wr
 #[command(after_long_help = DETAILS)]
 pub(crate) struct LockArgs {
     /// Lock name
-    name: OsString,
+    pub(crate) name: OsString,
     /// How long until the lock expires if kvctl dies
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = humantime::parse_duration)]
     ttl: Duration,
@@ -61,7 +61,7 @@ pub(crate) struct LockArgs {
 #[derive(Debug, Args)]
 pub(crate) struct ElectArgs {
     /// Election name
-    name: OsString,
+    pub(crate) name: OsString,
     /// Campaign with this value and, once elected, lead until interrupted. Omit it to print the current
     /// leader's value
     value: Option<OsString>,

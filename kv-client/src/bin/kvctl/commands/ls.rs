@@ -5,8 +5,8 @@ use std::io::{self, BufWriter, Write};
 use anyhow::Result;
 use clap::{Args, value_parser};
 use kv_client::Client;
-use kv_client::browsing::{Binary, Entry, LEVEL_PATH, Level, MOST_ROWS};
-use kv_client::escape::shell_bytes;
+use kv_client::internal::browsing::{Binary, Entry, LEVEL_PATH, Level, MOST_ROWS};
+use kv_client::internal::escape::shell_bytes;
 use serde::Serialize;
 
 use crate::browsing::{Reader, encode_key, key_cell, value_cell};

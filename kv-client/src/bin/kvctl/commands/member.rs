@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use kv_client::escape::printable;
+use kv_client::internal::escape::printable;
 use kv_client::protocol::{ChangeRefusal, MemberChange, MemberRole, Refusal, WishedRole};
 use kv_client::{Cause, Client, Error, Problem};
 use serde_json::json;

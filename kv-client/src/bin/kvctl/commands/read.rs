@@ -17,7 +17,7 @@ use crate::value::Key;
 #[derive(Debug, Args)]
 pub(crate) struct GetArgs {
     /// The key
-    key: Key,
+    pub(crate) key: Key,
     /// Print all keys that start with KEY; an empty KEY means all keys
     #[arg(long)]
     prefix: bool,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 
 use anyhow::Result;
-use kv_client::escape::printable;
+use kv_client::internal::escape::printable;
 use kv_client::protocol::{NodeStatus, Role, StateHash};
 use kv_client::{Client, NodeError, Problem};
 use serde::Serialize;
@@ -185,7 +185,9 @@ fn print_table(out: &mut impl Write, global: &Global, rows: &[Row]) -> Result<()
     writeln!(out, "{}", format::table(HEADER, rows.iter().map(cells)))?;
     for row in rows {
         let remarks = match &row.status {
-            Ok(status) => status.notes().map(|note| format!("{}: {note}", row.name())).collect(),
+            Ok(status) => {
+                status.problems.iter().map(|problem| format!("{}: {problem}", row.name())).collect()
+            }
             Err(error) if row.is_in_other_cluster() => vec![format!("{}: {}", row.name(), error.problem)],
             Err(error) => vec![format!("{} does not answer: {}", row.name(), error.problem)],
         };

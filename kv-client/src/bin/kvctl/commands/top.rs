@@ -8,7 +8,7 @@ use futures_util::FutureExt;
 use futures_util::future::select_ok;
 use hyper::StatusCode;
 use indicatif::HumanBytes;
-use kv_client::escape::{printable, printable_json};
+use kv_client::internal::escape::{printable, printable_json};
 use kv_client::{Cause, Client, Error};
 use serde_json::Value;
 
@@ -39,7 +39,7 @@ enum Measure {
 }
 
 /// JSON pointers to the tables in the report.
-const TABLES: [&str; 4] = ["/store/prefixes", "/prefixes", "/clients", "/connections"];
+const TABLES: [&str; 5] = ["/store/prefixes", "/roles", "/prefixes", "/clients", "/connections"];
 
 pub(crate) async fn top(client: &Client, global: &Global, args: TopArgs) -> Result<()> {
     let mut report = fetch_report(client, global, args.limit).await?;
@@ -131,9 +131,19 @@ fn print(out: &mut impl Write, report: &Value) -> io::Result<()> {
     } else {
         let (keys, revision) = (&store["keys"], &store["revision"]);
         let (bytes, history) = (size(&store["bytes"]), size(&store["history_bytes"]));
-        writeln!(out, "Stored at revision {revision}: {keys} keys with {bytes}, and {history} of history")?;
+        let leases =
+            store["leases"].as_u64().filter(|count| *count > 0).map(|count| format!(", {count} leases"));
+        let leases = leases.unwrap_or_default();
+        writeln!(
+            out,
+            "Stored at revision {revision}: {keys} keys with {bytes}{leases}, and {history} of history"
+        )?;
         let row = |row: &Value| [size(&row["bytes"]), row["keys"].to_string(), text(&row["prefix"])];
         writeln!(out, "{}", format::table(["BYTES", "KEYS", "PREFIX"], rows(&store["prefixes"]).map(row)))?;
+    }
+    let roles: Vec<_> = serde_json::from_value(report["roles"].clone()).unwrap_or_default();
+    if !roles.is_empty() {
+        writeln!(out, "\n{}", super::access::usage_table(&roles))?;
     }
     let seconds = rows(&report["nodes"]).map(|node| number(&node["seconds"])).fold(1.0, f64::max);
     writeln!(out, "\nLoad of the last {seconds:.0} s")?;

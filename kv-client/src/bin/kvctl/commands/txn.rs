@@ -13,8 +13,8 @@ use kv_client::command::{
     Comparison, Delete, KeyRange, Keys, Operation, OperationResult, Query, RangeQuery, Relation, Target,
     Transaction, TransactionResult, prefix_end,
 };
-use kv_client::escape::printable_bytes;
-use kv_client::input::text::checked;
+use kv_client::internal::escape::printable_bytes;
+use kv_client::internal::input::text::checked;
 use kv_client::{Record, Response};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, BufReader};

@@ -24,14 +24,15 @@ use std::ffi::OsString;
 use anyhow::Result;
 use kv_client::Client;
 use kv_client::command::RangeQuery;
-use kv_client::undo::Plan;
+use kv_client::internal::undo::Plan;
 
+use crate::backup_reader::configured_target;
 use crate::diagnosis::fetch_statuses;
 use crate::exit::Kind;
 use crate::options::Global;
 pub(crate) use kubernetes::needs_own_revision;
-use request::{AsOf, Request, Selection};
-pub(crate) use request::{UndoArgs, is_namespace_name};
+use request::{AsOf, Request};
+pub(crate) use request::{Selection, UndoArgs, is_namespace_name};
 
 /// One run of the command.
 struct Undo<'a> {
@@ -54,14 +55,26 @@ pub(crate) async fn undo(client: &Client, global: &Global, args: UndoArgs) -> Re
     if let Some(expected) = &request.cluster_id {
         check_cluster(expected, &Vec::from_iter(cluster_ids()))?;
     }
-    let targets = statuses().filter_map(|status| status.shared_settings.get("backup-to"));
-    let configured = targets.map(OsString::from).find(|target| target != "none");
-    let backup = request.from.clone().or(configured);
+    let backup = request.from.clone().or_else(|| configured_target(&nodes));
     let undo = Undo { client, global, request, cluster_id: cluster_ids().next(), backup };
     match &undo.request.selection {
         Selection::Key(_) | Selection::Prefix(_) => range::undo(&undo).await,
         Selection::Namespace(namespace) => namespace::undo(&undo, namespace).await,
     }
+}
+
+/// The dry run that undoes one revision of a key or prefix from the continuous backup.
+pub(super) fn revision_arguments(
+    key: &[u8],
+    is_prefix: bool,
+    revision: u64,
+    from: Option<OsString>,
+) -> String {
+    let selection = if is_prefix { Selection::Prefix(key.to_vec()) } else { Selection::Key(key.to_vec()) };
+    let point = request::RestorePoint::Backup(revision - 1);
+    let as_of = Some(AsOf::Revision(revision));
+    Request { selection, point, as_of, from, plan_dir: None, cluster_id: None, should_apply: false }
+        .arguments()
 }
 
 fn check_cluster(expected: &str, found: &[String]) -> Result<()> {
@@ -98,6 +111,6 @@ impl Undo<'_> {
 }
 
 /// Reads at most one key of the range, and returns the revision of the store.
-async fn newest_revision(client: &Client, range: &RangeQuery) -> Result<u64, kv_client::Error> {
+pub(super) async fn newest_revision(client: &Client, range: &RangeQuery) -> Result<u64, kv_client::Error> {
     Ok(client.range(RangeQuery { limit: 1, keys_only: true, ..range.clone() }).await?.revision)
 }

@@ -30,7 +30,7 @@ const MAX_BACKLOG_BYTES: usize = 64 << 20;
 #[derive(Debug, Args)]
 pub(crate) struct WatchArgs {
     /// The key
-    key: Key,
+    pub(crate) key: Key,
     /// Watch all keys that start with KEY; an empty KEY means all keys
     #[arg(long)]
     prefix: bool,

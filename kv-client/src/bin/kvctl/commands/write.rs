@@ -9,7 +9,8 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::Args;
 use kv_client::command::{Comparison, KeyRange, Keys, Operation, Put, Target, Transaction, prefix_end};
-use kv_client::{Client, Error, Expect, Response, undo};
+use kv_client::internal::undo;
+use kv_client::{Client, Error, Expect, Response};
 
 use crate::exit::{ConditionsFailed, KeyNotFound, Usage};
 use crate::format::Format;
@@ -20,7 +21,7 @@ use crate::value::{self, Key, ValueArgs};
 #[derive(Debug, Args)]
 pub(crate) struct PutArgs {
     /// The key
-    key: Key,
+    pub(crate) key: Key,
     #[command(flatten)]
     value: ValueArgs,
     /// Set the key only if it does not exist
@@ -41,7 +42,7 @@ pub(crate) struct PutArgs {
 pub(crate) struct DelArgs {
     /// The key
     #[arg(required_unless_present = "all")]
-    key: Option<Key>,
+    pub(crate) key: Option<Key>,
     /// Delete all keys that start with KEY
     #[arg(long, conflicts_with = "if_revision")]
     prefix: bool,
@@ -56,7 +57,7 @@ pub(crate) struct DelArgs {
 #[derive(Debug, Args)]
 pub(crate) struct AppendArgs {
     /// The key
-    key: Key,
+    pub(crate) key: Key,
     #[command(flatten)]
     value: ValueArgs,
 }
@@ -64,7 +65,7 @@ pub(crate) struct AppendArgs {
 #[derive(Debug, Args)]
 pub(crate) struct IncrArgs {
     /// The key
-    key: Key,
+    pub(crate) key: Key,
     /// Number to add
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     by: i64,
@@ -76,7 +77,7 @@ pub(crate) struct IncrArgs {
 )]
 pub(crate) struct CasArgs {
     /// The key
-    key: Key,
+    pub(crate) key: Key,
     /// The expected old value and the new value; with --absent, only the new value
     #[arg(num_args = 1..=2, value_names = ["OLD", "NEW"])]
     values: Vec<OsString>,

@@ -2,7 +2,7 @@
 //! check, but only a hung node also ignores a client that sends no password.
 
 use kv_client::Problem;
-use kv_client::escape::printable;
+use kv_client::internal::escape::printable;
 use tokio::task::JoinSet;
 
 use super::StatusResult;
@@ -49,7 +49,7 @@ pub(super) async fn responds_without_password(global: &Global, address: &str) ->
     anonymous.login.credentials = None;
     anonymous.timeout = MIN_GRACE;
     let Ok(client) = clients::connect(&anonymous, false) else { return false };
-    match client.report(address).await {
+    match client.status(address).await {
         Ok(_) => true,
         Err(error) => matches!(error.problem, Problem::Refused(_)),
     }

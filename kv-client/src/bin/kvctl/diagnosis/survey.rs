@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use kv_client::protocol::{MemberStatus, NodeReport};
+use kv_client::protocol::{MemberStatus, NodeStatus};
 use kv_client::{Client, NodeError, Problem};
 use serde::Deserialize;
 use tokio::task::JoinSet;
@@ -51,7 +51,7 @@ struct Survey<'a> {
     pending: BTreeSet<String>,
     nodes: Vec<StatusResult>,
     /// Statuses that a reachable node collected from its peers on our behalf.
-    relayed: Vec<NodeReport>,
+    relayed: Vec<NodeStatus>,
 }
 
 impl<'a> Survey<'a> {
@@ -77,8 +77,8 @@ impl<'a> Survey<'a> {
         if is_new && self.pending.insert(address.clone()) {
             let client = self.client.clone();
             self.requests.spawn(async move {
-                let report = client.report(&address).await;
-                StatusResult::new(address, report, Reachability::Direct)
+                let status = client.status(&address).await;
+                StatusResult::new(address, status, Reachability::Direct)
             });
         }
     }
@@ -105,7 +105,7 @@ impl<'a> Survey<'a> {
     async fn gather(&mut self, grace: Duration) {
         while most_up_to_date(&self.nodes).is_none() && self.receive().await {}
         _ = timeout(self.started_at.elapsed() + grace, self.receive_all()).await;
-        if self.unreached_members().iter().all(|member| self.report_of(member).is_some()) {
+        if self.unreached_members().iter().all(|member| self.status_of(member).is_some()) {
             return;
         }
         match relayed_statuses(self.global, &self.nodes).await {
@@ -128,20 +128,14 @@ impl<'a> Survey<'a> {
         members
     }
 
-    fn report_of(&self, member: &MemberStatus) -> Option<NodeReport> {
-        let direct = self.nodes.iter().find_map(|node| {
-            let status = node.status.as_ref().ok().filter(|status| status.node_id == member.node_id)?;
-            let mut report = NodeReport::new(status.clone(), node.problems.clone());
-            report.plaintext_urls.clone_from(&node.plaintext_urls);
-            Some(report)
-        });
-        direct.or_else(|| self.relayed.iter().find(|report| report.status.node_id == member.node_id).cloned())
+    fn status_of(&self, member: &MemberStatus) -> Option<NodeStatus> {
+        responses(&self.nodes).chain(&self.relayed).find(|status| status.node_id == member.node_id).cloned()
     }
 
     fn awaits_running_member(&self) -> bool {
         self.unreached_members()
             .iter()
-            .any(|member| self.pending.contains(&member.client_address) && self.report_of(member).is_some())
+            .any(|member| self.pending.contains(&member.client_address) && self.status_of(member).is_some())
     }
 
     /// Returns the results. If a member did not respond at its client address, uses a status that was relayed or
@@ -158,7 +152,7 @@ impl<'a> Survey<'a> {
         let is_forwarded = responses(&self.nodes)
             .any(|status| unreached.iter().any(|member| member.node_id == status.node_id));
         for member in unreached {
-            let Some(report) = self.report_of(&member) else { continue };
+            let Some(status) = self.status_of(&member) else { continue };
             let address = member.client_address;
             let timed_out = self.nodes.iter().any(|node| node.address == address && has_timed_out(node));
             let reach = if self.client.withholds_password_from(&address) {
@@ -171,7 +165,7 @@ impl<'a> Survey<'a> {
             if !self.global.endpoints.contains(&address) {
                 self.nodes.retain(|node| node.address != address || node.status.is_ok());
             }
-            self.nodes.push(StatusResult::new(address, Ok(report), reach));
+            self.nodes.push(StatusResult::new(address, Ok(status), reach));
         }
         self.nodes
     }
@@ -184,14 +178,14 @@ pub(super) fn has_timed_out(node: &StatusResult) -> bool {
 }
 
 /// Asks the most up-to-date member to collect its peers' statuses.
-async fn relayed_statuses(global: &Global, nodes: &[StatusResult]) -> Option<Vec<NodeReport>> {
+async fn relayed_statuses(global: &Global, nodes: &[StatusResult]) -> Option<Vec<NodeStatus>> {
     #[derive(Deserialize)]
     struct Page {
         members: Vec<Member>,
     }
     #[derive(Deserialize)]
     struct Member {
-        status: Option<NodeReport>,
+        status: Option<NodeStatus>,
     }
 
     let relay = most_up_to_date(nodes)?;

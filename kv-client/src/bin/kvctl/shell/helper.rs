@@ -2,7 +2,7 @@
 
 use clap::{Command, CommandFactory};
 use kv_client::command::{RangeQuery, prefix_end};
-use kv_client::escape::printable;
+use kv_client::internal::escape::printable;
 use kv_client::protocol::Consistency;
 use kv_client::{Client, ReadOptions};
 use rustyline::completion::{Completer, Pair};

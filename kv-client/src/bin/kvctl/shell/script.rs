@@ -8,7 +8,7 @@ use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStringExt;
 
 use anyhow::{Context, Result};
-use kv_client::input::text::without_mark;
+use kv_client::internal::input::text::without_mark;
 use tokio::io::BufReader;
 
 use super::Shell;
@@ -33,6 +33,8 @@ impl Shell {
             if line.is_empty() {
                 break;
             }
+            str::from_utf8(line)
+                .with_context(|| format!("line {number} is not UTF-8: save the script as UTF-8"))?;
             let Some(words) = commands.push(line) else { continue };
             match self.run(words).await {
                 ControlFlow::Continue(0) => {}

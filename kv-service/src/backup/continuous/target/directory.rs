@@ -17,6 +17,9 @@ use crate::node::data_dir::SNAPSHOTS;
 /// The file in the data directory that records the last target used.
 const LAST_TARGET_FILE: &str = "backup-folder";
 
+/// Like [`LAST_TARGET_FILE`], but written only if the target is a mount point.
+const MOUNTED_TARGET_FILE: &str = "backup-mount";
+
 /// The suffix of a file that is still being written.
 const UNFINISHED_SUFFIX: &str = ".kvd-unfinished";
 
@@ -40,10 +43,15 @@ const MAX_DEPTH: usize = 2;
 pub(super) struct Directory {
     root: PathBuf,
     data_dir: Option<PathBuf>,
+    /// The file that records that the root has been a mount point.
+    mount_record: Option<PathBuf>,
 }
 
 pub(super) fn create_once(root: &Path, data_dir: &Path) -> io::Result<()> {
     let (marker, path) = (data_dir.join(LAST_TARGET_FILE), root.as_os_str().as_bytes());
+    if is_mount_point(root).unwrap_or(false) {
+        _ = fs::write(data_dir.join(MOUNTED_TARGET_FILE), path);
+    }
     if fs::read(&marker).is_ok_and(|known| known == path) {
         return Ok(());
     }
@@ -52,6 +60,10 @@ pub(super) fn create_once(root: &Path, data_dir: &Path) -> io::Result<()> {
     // Ignore errors, so that a full data disk does not stop the backup. The write is retried at the next startup.
     _ = fs::write(marker, path);
     Ok(())
+}
+
+fn is_mount_point(path: &Path) -> io::Result<bool> {
+    Ok(fs::metadata(path)?.dev() != fs::metadata(path.join(".."))?.dev())
 }
 
 /// The parent directory must exist.
@@ -72,7 +84,23 @@ fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 
 impl Directory {
     pub(super) fn new(root: &Path, data_dir: Option<&Path>) -> Self {
-        Self { root: root.to_owned(), data_dir: data_dir.map(Path::to_owned) }
+        let names_root =
+            |file: &PathBuf| fs::read(file).is_ok_and(|known| known == root.as_os_str().as_bytes());
+        let mount_record = data_dir.map(|dir| dir.join(MOUNTED_TARGET_FILE)).filter(names_root);
+        Self { root: root.to_owned(), data_dir: data_dir.map(Path::to_owned), mount_record }
+    }
+
+    /// Fails if the target has lost its mount. A backup in the bare mount point would be lost with the machine.
+    fn check_mount(&self) -> io::Result<()> {
+        match &self.mount_record {
+            Some(record) if !is_mount_point(&self.root)? && record.exists() => {
+                Err(io::Error::other(format!(
+                    "its file system is no longer mounted (if that is intended, remove {})",
+                    record.display()
+                )))
+            }
+            _ => Ok(()),
+        }
     }
 
     fn walk(&self, directory: &str, after: &str, found: &mut Vec<(String, u64)>) -> io::Result<()> {
@@ -122,6 +150,7 @@ impl Directory {
 
 impl Target for Directory {
     fn list(&self, directory: &str, after: &str) -> io::Result<Vec<(String, u64)>> {
+        self.check_mount()?;
         let mut found = Vec::new();
         self.walk(directory, after, &mut found)?;
         // Fail if the target itself is missing, instead of returning an empty listing.
@@ -140,6 +169,7 @@ impl Target for Directory {
     }
 
     fn exists(&self, key: &str) -> io::Result<bool> {
+        self.check_mount()?;
         self.root.join(key).try_exists()
     }
 
@@ -166,6 +196,7 @@ impl Target for Directory {
     }
 
     fn create(&self, key: &str, min_bytes: u64, contents: Contents<'_>) -> io::Result<()> {
+        self.check_mount()?;
         self.check_space(min_bytes)?;
         let mut directory = self.root.clone();
         for name in Path::new(key).parent().into_iter().flatten() {

@@ -82,7 +82,7 @@ fn restore_each_candidate(fixture: &Fixture) -> Vec<Vec<u8>> {
     let error = fixture.restore_revision(7).unwrap_err().to_string();
     let root = format!("{}/", fixture.location);
     let paths = error.split(' ').filter_map(|word| word.strip_prefix(&root));
-    let moment = MomentArgs { to_revision: Some(7), ..MomentArgs::default() };
+    let moment = RestorePointArgs { to_revision: Some(7), ..RestorePointArgs::default() };
     let value = |path| fixture.restore_from(path, &moment).unwrap().store.get(b"6").unwrap().value.to_vec();
     let mut values: Vec<_> = paths.map(value).collect();
     values.sort();
@@ -136,7 +136,7 @@ fn restore_is_ambiguous_if_two_clusters_have_the_revision() {
     staging.ship(&fixture);
     assert_eq!(restore_each_candidate(&fixture), [b"other", b"value"]);
     assert!(fixture.restore_latest().unwrap_err().to_string().contains("several clusters"));
-    let restored = fixture.restore_from("c2", &MomentArgs::default()).unwrap();
+    let restored = fixture.restore_from("c2", &RestorePointArgs::default()).unwrap();
     assert!(restored.to_string().contains("of the cluster c2"), "{restored}");
     assert_eq!(restored.origin.unwrap().floor.highest_used, 12);
 }
@@ -206,7 +206,7 @@ fn retention_keeps_diverged_chains() {
             let our_chain = fixture.catalog().chain(&clone.position.as_ref().unwrap().path).unwrap();
             assert!(divergence::describe(&diverged, &our_chain).unwrap().contains(&path));
         }
-        let kept = fixture.restore_from(&path, &MomentArgs::default()).unwrap();
+        let kept = fixture.restore_from(&path, &RestorePointArgs::default()).unwrap();
         assert_eq!(kept.store.get(b"5").unwrap().value, &b"value"[..]);
         for listing in [Listing::Names, Listing::Contents] {
             let (ranges, problems) = fixture.coverage(listing);

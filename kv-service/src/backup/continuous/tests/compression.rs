@@ -1,5 +1,6 @@
 //! Compressed objects: their size, chains with both formats, and bad frames behind correct checksums.
 
+use std::assert_matches;
 use std::io::Read;
 
 use raft_core::configuration::{Configuration, Member, MemberRole};
@@ -114,7 +115,8 @@ fn an_unreadable_object_blocks_neither_an_earlier_restore_nor_a_full_backup() {
     let last = fixture.path(&fixture.entries()[3]);
     fs::remove_file(&last).unwrap();
     fs::create_dir(&last).unwrap();
-    let early = listed.read(&MomentArgs { to_revision: Some(5), ..MomentArgs::default() }, &|_| {});
+    let early =
+        listed.read(&RestorePointArgs { to_revision: Some(5), ..RestorePointArgs::default() }, &|_| {});
     assert_eq!(early.unwrap().store.stats().revision, 5);
     let due = full::due(&*fixture.target, &mut IntegrityCache::default(), &listed.chains[0], Some(u64::MAX));
     assert_eq!(due, FullBackupDue::Stale);
@@ -198,6 +200,6 @@ fn an_interrupted_download_is_not_corruption() {
     let bytes = fs::read(fixture.path(&Node::leader(&fixture, 6).full_backup(&fixture))).unwrap();
     for received in 0..bytes.len() {
         let checked = format::check(bytes[..received].chain(Outage), bytes.len() as u64);
-        assert!(matches!(checked, Err(ReadError::Io(_))), "{received}: {checked:?}");
+        assert_matches!(checked, Err(ReadError::Io(_)), "{received}: {checked:?}");
     }
 }

@@ -1,6 +1,8 @@
 //! Tests that backup checks distinguish real faults from harmless states that look similar. A *mark* is an idle
 //! heartbeat in the backup.
 
+use std::assert_matches;
+
 use super::selection::RestorePoint;
 use super::*;
 use crate::config::time::Time;
@@ -96,8 +98,8 @@ fn objects_expired_after_listing_are_not_reported_missing() {
     for listed in [&before_full, &after_full] {
         let (text, is_intact) = listed.verify(&|_| {});
         assert!(is_intact && text.contains("from revision 22 "), "{text}");
-        let expired = MomentArgs { to_revision: Some(5), ..MomentArgs::default() };
-        assert!(matches!(listed.read(&expired, &|_| {}), Err(BackupError::Options { .. })));
+        let expired = RestorePointArgs { to_revision: Some(5), ..RestorePointArgs::default() };
+        assert_matches!(listed.read(&expired, &|_| {}), Err(BackupError::Options { .. }));
     }
 }
 
@@ -108,7 +110,7 @@ fn last_object_deleted_after_listing_is_reported_missing() {
     let listed = open(&fixture, HOUR_MS);
     fs::remove_file(fixture.path(&fixture.entries()[2])).unwrap();
     assert!(!listed.verify(&|_| {}).1);
-    assert!(listed.read(&MomentArgs::default(), &|_| {}).is_err());
+    assert!(listed.read(&RestorePointArgs::default(), &|_| {}).is_err());
 }
 
 #[test]

@@ -75,7 +75,9 @@ fn backup_bytes(store: &Store) -> Vec<u8> {
 fn seeds() -> Vec<Vec<u8>> {
     let input = |file: &[u8]| {
         let trimmed_len = |page: &[u8]| page.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-        file.chunks_exact(PAGE_BYTES)
+        file.as_chunks::<PAGE_BYTES>()
+            .0
+            .iter()
             .map(|page| &page[..trimmed_len(page)])
             .collect::<Vec<_>>()
             .join(SEPARATOR)

@@ -74,7 +74,7 @@ fn a_truncated_or_modified_file_is_rejected() {
 #[test]
 fn a_branch_that_contains_itself_is_refused() {
     let [_, mut bytes, _] = fixtures();
-    for branch in bytes.chunks_exact_mut(PAGE_BYTES).filter(|page| page[8..10] == [1, 0]) {
+    for branch in bytes.as_chunks_mut::<PAGE_BYTES>().0.iter_mut().filter(|page| page[8..10] == [1, 0]) {
         branch.copy_within(..8, 24);
     }
     assert!(load(&bytes, false).unwrap_err().contains("more than once"));

@@ -24,6 +24,7 @@ enum Stored {
     WithLearner,
     /// Like `WithLearner`, but the node has seen its cluster working since the learner was recovered.
     Outlived,
+    OutlivedRestore,
 }
 
 /// A startup scenario for node n1. `others` holds the responses from n2's and n3's addresses.
@@ -155,6 +156,40 @@ fn member_cases() -> Vec<(&'static str, &'static str, Case)> {
     ]
 }
 
+fn restored_peer_cases() -> Vec<(&'static str, &'static str, Case)> {
+    let member = |others: [Contact; 2]| case(Stored::Member, member_of(1, OLD), others);
+    let restored = || Introduction {
+        id: NodeId::new(9).unwrap(),
+        statements: vec![Statement::Restore(NEW)],
+        ..member_of(3, NEW)
+    };
+    let mut with_voter_here = restored();
+    with_voter_here.statements.push(Statement::Voter(node(1).peer_address));
+    let existing = "existing";
+    vec![
+        (
+            existing,
+            "a restored node has a voter's name and address, and the others lack a quorum",
+            member([responded(member_of(2, OLD)), responded(restored())]),
+        ),
+        (
+            existing,
+            "the same, but the cluster has worked since that restore",
+            Case { stored: Stored::OutlivedRestore, ..member([unreachable_peer(), responded(restored())]) },
+        ),
+        (
+            existing,
+            "a restored node has a voter's name and address, but its cluster has a voter here",
+            member([unreachable_peer(), responded(with_voter_here)]),
+        ),
+        (
+            existing,
+            "a restored node has a voter's address, but another name",
+            member([unreachable_peer(), responded(Introduction { name: "drill".to_owned(), ..restored() })]),
+        ),
+    ]
+}
+
 fn outcome(case: &Case, rules: Rules) -> &'static str {
     let Case { stored, local, others, reservation, has_caller } = case;
     let addresses = || node(1).others().cloned().collect::<Vec<_>>().into_iter();
@@ -165,7 +200,8 @@ fn outcome(case: &Case, rules: Rules) -> &'static str {
         members[2].role = MemberRole::Learner;
     }
     let members = Configuration::new(crate::CLUSTER_VERSION, members).unwrap();
-    let outlived: &[_] = if *stored == Stored::Outlived { &[NEW] } else { &[] };
+    let outlived: &[_] =
+        if matches!(stored, Stored::Outlived | Stored::OutlivedRestore) { &[NEW] } else { &[] };
     let decide = |directory| decide(Facts { rules, local, directory, responses, waited: LONE_FOUNDER_WAIT });
     let (label, expected) = (node(2).label(), node(3).id);
     let decision = match stored {
@@ -199,7 +235,9 @@ fn the_startup_table_in_the_manual_matches_the_decisions() {
     let mut table =
         "| data directory and flags | other nodes | `kvd run` | `kvd etcd` | `Replica` |\n".to_owned();
     table += "|---|---|---|---|---|\n";
-    for (directory, others, case) in new_node_cases().into_iter().chain(member_cases()) {
+    for (directory, others, case) in
+        new_node_cases().into_iter().chain(member_cases()).chain(restored_peer_cases())
+    {
         let [kvd, etcd, library] =
             [Rules::KVD, Rules::ETCD, Rules::LIBRARY].map(|rules| outcome(&case, rules));
         table += &format!("| {directory} | {others} | {kvd} | {etcd} | {library} |\n");

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use raft_core::configuration::{ConfigurationError, MemberRole};
 
 use super::*;
@@ -67,7 +69,7 @@ fn etcd_at_a_listed_address_explains_a_wait_unless_a_cluster_responds() {
         assert_eq!(wait_reason(2, [first, etcd()]), Reason::RunsEtcd { address: "c:1".to_owned() });
     }
     let member = Introduction { cluster_id: Some(ClusterId(1)), ..node(1) };
-    assert!(matches!(wait_reason(2, [responded(member), etcd()]), Reason::AwaitingLeader { .. }));
+    assert_matches!(wait_reason(2, [responded(member), etcd()]), Reason::AwaitingLeader { .. });
 }
 
 #[test]
@@ -82,7 +84,7 @@ fn a_new_cluster_has_the_version_of_its_oldest_binary() {
 #[test]
 fn a_node_that_lists_only_itself_creates_a_cluster_if_no_peer_dials_it() {
     let local = Introduction { join: vec!["a:1".to_owned()], ..node(1) };
-    assert!(matches!(decide(&local, &BTreeMap::new()), Decision::Create(_)));
+    assert_matches!(decide(&local, &BTreeMap::new()), Decision::Create(_));
 }
 
 #[test]
@@ -94,10 +96,10 @@ fn no_cluster_is_created_with_a_node_that_does_not_list_itself() {
         ("b:1".to_owned(), responded(with_same_list(2))),
         ("c:1".to_owned(), responded(with_same_list(3))),
     ]);
-    assert_eq!(decide(&joining, &contacts), Decision::Wait(Reason::JoinsExisting));
+    assert_matches!(decide(&joining, &contacts), Decision::Wait(Reason::JoinsExisting { .. }));
     let joining = Introduction { join: vec!["a:1".to_owned(), "b:1".to_owned()], ..node(3) };
     let actual = wait_reason(1, [responded(node(2)), responded(joining)]);
-    assert!(matches!(actual, Reason::OtherList { .. }), "{actual:?}");
+    assert_matches!(actual, Reason::OtherList { .. });
 }
 
 #[test]
@@ -112,11 +114,11 @@ fn only_the_first_node_of_the_list_creates_a_cluster() {
 #[test]
 fn no_cluster_is_created_while_a_listed_node_does_not_answer() {
     let waiting = wait_reason(1, [responded(node(2)), unreachable_peer()]);
-    assert!(matches!(&waiting, Reason::Unreachable { address, .. } if address == "c:1"), "{waiting:?}");
+    assert_matches!(&waiting, Reason::Unreachable { address, .. } if address == "c:1");
     let waiting = wait_reason(1, [responded(node(2)), Contact::Dialing]);
     assert_eq!(waiting, Reason::Dialing { address: "c:1".to_owned() });
     let waiting = wait_reason(2, [unreachable_peer(), responded(node(3))]);
-    assert!(matches!(&waiting, Reason::Unreachable { address, .. } if address == "a:1"), "{waiting:?}");
+    assert_matches!(&waiting, Reason::Unreachable { address, .. } if address == "a:1");
     let waiting = wait_reason(2, [responded(node(1)), unreachable_peer()]);
     assert_eq!(
         waiting,
@@ -132,16 +134,13 @@ fn no_cluster_is_created_if_a_listed_node_already_belongs_to_one() {
         [(1, responded(node(2))), (1, unreachable_peer()), (2, unreachable_peer()), (2, responded(node(1)))]
     {
         let actual = wait_reason(local, [other, responded(member.clone())]);
-        assert!(matches!(actual, Reason::AwaitingLeader { cluster_id: ClusterId(7), .. }), "{actual:?}");
+        assert_matches!(actual, Reason::AwaitingLeader { cluster_id: ClusterId(7), .. });
     }
     let objection = Refusal::UnknownSender { cluster_id: ClusterId(7), holder: None };
     let objecting = Contact::Responded { introduction: member, objection: Some(objection.clone()) };
     let expecting = responded(Introduction { cluster_id: Some(ClusterId(7)), ..node(2) });
     let actual = wait_reason(1, [expecting, objecting]);
-    assert!(
-        matches!(&actual, Reason::NotAMember { objection: reported, .. } if *reported == objection),
-        "{actual:?}"
-    );
+    assert_matches!(&actual, Reason::NotAMember { objection: reported, .. } if *reported == objection);
 }
 
 #[test]
@@ -153,7 +152,7 @@ fn no_cluster_is_created_while_the_lists_differ() {
         } else {
             [responded(node(1)), responded(other.clone())]
         };
-        assert!(matches!(wait_reason(local, others), Reason::OtherList { .. }));
+        assert_matches!(wait_reason(local, others), Reason::OtherList { .. });
     }
     let Introduction { id: node_id, name, peer_address, client_address, join, .. } = node(2);
     let join = join.into_iter().rev().collect();
@@ -165,8 +164,9 @@ fn no_cluster_is_created_while_the_lists_differ() {
         cluster_id: None,
         join,
     });
-    assert!(
-        matches!(decision(1, [responded(reversed), responded(node(3))]), Decision::Create(_)),
+    assert_matches!(
+        decision(1, [responded(reversed), responded(node(3))]),
+        Decision::Create(_),
         "the order of the list has no effect"
     );
 }
@@ -174,23 +174,20 @@ fn no_cluster_is_created_while_the_lists_differ() {
 #[test]
 fn no_cluster_is_created_if_an_address_belongs_to_another_node() {
     let actual = wait_reason(1, [responded(node(3)), responded(node(3))]);
-    assert!(matches!(actual, Reason::OtherAddress { .. }), "{actual:?}");
+    assert_matches!(actual, Reason::OtherAddress { .. });
     let copy = Introduction { id: node(2).id, ..node(3) };
     let actual = wait_reason(1, [responded(node(2)), responded(copy)]);
-    assert!(matches!(actual, Reason::SameNode { .. }), "{actual:?}");
+    assert_matches!(actual, Reason::SameNode { .. });
     let local_copy = Introduction { id: node(1).id, ..node(3) };
     let actual = wait_reason(1, [responded(node(2)), responded(local_copy)]);
-    assert!(matches!(actual, Reason::SameNode { .. }), "{actual:?}");
+    assert_matches!(actual, Reason::SameNode { .. });
 }
 
 #[test]
 fn no_cluster_is_created_while_two_nodes_have_the_same_name() {
     let same_name = Introduction { name: "n2".to_owned(), ..node(3) };
     let actual = wait_reason(1, [responded(node(2)), responded(same_name)]);
-    assert!(
-        matches!(actual, Reason::InvalidMembers { source: ConfigurationError::Name { .. } }),
-        "{actual:?}"
-    );
+    assert_matches!(actual, Reason::InvalidMembers { source: ConfigurationError::Name { .. } });
 }
 
 #[test]

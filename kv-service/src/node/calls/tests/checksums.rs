@@ -16,7 +16,7 @@ fn tapped(mut stream: PeerStream) -> (Wire, DuplexStream) {
 }
 
 async fn open(calls: &Calls) -> PeerStream {
-    calls.peers().open_stream(N2).await.unwrap().unwrap()
+    calls.peers().open_stream(N2).await.unwrap()
 }
 
 async fn encode(stream: PeerStream) -> Vec<u8> {
@@ -29,12 +29,9 @@ async fn encode(stream: PeerStream) -> Vec<u8> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_peer_that_supports_checksums_gets_one() {
+async fn the_head_ends_with_the_checksum_of_the_tail() {
     let (_transports, _streams, calls) = connect();
     assert_eq!(encode(open(&calls).await).await[12..], *b"\x07h\x26\x39\xf4\xcb123456789");
-    let mut old = open(&calls).await;
-    old.minor_version = 0;
-    assert_eq!(encode(old).await[12..], *b"\x07h123456789");
 }
 
 #[tokio::test(start_paused = true)]

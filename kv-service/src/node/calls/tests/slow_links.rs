@@ -135,26 +135,6 @@ async fn a_node_that_dies_during_a_request_is_noticed_although_a_proxy_still_acc
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_peer_that_sends_no_progress_frames_gets_all_requests_on_one_stream() {
-    let (_transports, mut streams, calls) = connect();
-    tokio::spawn(async move {
-        let stream = streams.recv().await.unwrap();
-        let mut wire = wire::Wire::new(stream, wire::REQUEST_LIMITS, wire::RESPONSE_LIMITS);
-        while wire.transfer().await.is_ok() {
-            while let Some(((id, _), _)) = wire.pop::<RequestPrefix>().unwrap() {
-                sleep(SECOND / 2).await;
-                wire.push(&(id, Verdict::Retry), &Message::default()).unwrap();
-            }
-        }
-    });
-    let renewal = async {
-        sleep(SECOND / 4).await;
-        calls.call(N2, None, payload(0), pending()).await
-    };
-    tokio::try_join!(calls.call(N2, None, payload(LARGE_BYTES), pending()), renewal).unwrap();
-}
-
-#[tokio::test(start_paused = true)]
 async fn an_idle_stream_that_dies_is_replaced_before_the_next_call() {
     let (_transports, mut accepted, calls) = connect();
     let (sender, streams) = mpsc::channel(4);

@@ -108,18 +108,17 @@ fn comparison(compare: &Compare) -> Result<Comparison<'_>, Status> {
         | (CompareTarget::Lease, Some(TargetUnion::Lease(number))) => *number,
         _ => 0,
     };
-    // The store compares unsigned numbers, so a negative operand becomes a huge `u64`. The operand
-    // is then greater than a key's version, revisions and lease id, although it should be less.
-    // Swapping `Less` and `Greater` restores the correct result, unless the key's own lease id is negative.
-    let is_negative = number < 0;
     let relation = match parse_enum(compare.result, "invalid compare result")? {
         CompareResult::Equal => Relation::Equal,
         CompareResult::NotEqual => Relation::NotEqual,
-        CompareResult::Greater if is_negative => Relation::Less,
-        CompareResult::Less if is_negative => Relation::Greater,
         CompareResult::Greater => Relation::Greater,
         CompareResult::Less => Relation::Less,
     };
+    let keys = keys(&compare.key, &compare.range_end)?;
+    if target == CompareTarget::Lease && matches!(relation, Relation::Less | Relation::Greater) {
+        return Ok(Comparison { keys, relation, target: Target::SignedLease(number) });
+    }
+    let relation = unsigned_relation(relation, number);
     let number = number.cast_unsigned();
     let target = match target {
         CompareTarget::Version => Target::Version(number),
@@ -131,7 +130,32 @@ fn comparison(compare: &Compare) -> Result<Comparison<'_>, Status> {
             _ => Target::Value(&[]),
         },
     };
-    Ok(Comparison { keys: keys(&compare.key, &compare.range_end)?, relation, target })
+    Ok(Comparison { keys, relation, target })
+}
+
+/// A negative operand becomes a huge `u64`, which is greater than any version or revision although it should be less.
+/// Swapping `Less` and `Greater` restores the correct result.
+const fn unsigned_relation(relation: Relation, operand: i64) -> Relation {
+    match relation {
+        Relation::Greater if operand < 0 => Relation::Less,
+        Relation::Less if operand < 0 => Relation::Greater,
+        other => other,
+    }
+}
+
+/// Rewrites a transaction for a cluster version below 7. The result is the same unless a key's lease id is negative.
+pub(super) fn compare_leases_unsigned(transaction: &mut Transaction<'_>) {
+    for comparison in &mut transaction.compare {
+        if let Target::SignedLease(lease) = comparison.target {
+            comparison.relation = unsigned_relation(comparison.relation, lease);
+            comparison.target = Target::Lease(lease.cast_unsigned());
+        }
+    }
+    for operation in transaction.then.iter_mut().chain(&mut transaction.or_else) {
+        if let Operation::Transaction(nested) = operation {
+            compare_leases_unsigned(nested);
+        }
+    }
 }
 
 /// Converts a read to a query. The store answers the query with at most one page.
@@ -349,9 +373,32 @@ pub(super) fn single_key_response(request: &RangeRequest, found: Option<Record>)
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use kv_client::command::KeyMeta;
 
     use super::*;
+
+    #[test]
+    fn lease_ids_compare_as_signed_numbers() {
+        for (lease, operand) in
+            [-5_i64, 0, 5].into_iter().flat_map(|lease| [-9, -1, 0, 7].map(|operand| (lease, operand)))
+        {
+            let compare = Compare {
+                key: "k".into(),
+                result: CompareResult::Less.into(),
+                target: CompareTarget::Lease.into(),
+                target_union: Some(TargetUnion::Lease(operand)),
+                ..Compare::default()
+            };
+            let meta =
+                KeyMeta { create_revision: 2, mod_revision: 2, version: 1, lease: lease.cast_unsigned() };
+            let mut transaction = Transaction::default().when(comparison(&compare).unwrap());
+            assert_eq!(transaction.compare[0].holds(Some((meta, b""))), lease < operand);
+            compare_leases_unsigned(&mut transaction);
+            assert!(lease < 0 || transaction.compare[0].holds(Some((meta, b""))) == (lease < operand));
+        }
+    }
 
     #[test]
     fn a_key_version_is_greater_than_a_negative_operand() {
@@ -379,6 +426,6 @@ mod tests {
     fn an_operand_for_another_target_counts_as_zero() {
         let (target, target_union) = (CompareTarget::Version.into(), Some(TargetUnion::ModRevision(1)));
         let compare = Compare { key: "a".into(), target, target_union, ..Compare::default() };
-        assert!(matches!(comparison(&compare).unwrap().target, Target::Version(0)));
+        assert_matches!(comparison(&compare).unwrap().target, Target::Version(0));
     }
 }

@@ -15,7 +15,7 @@ use serde::Deserialize;
 
 use crate::limits::{MAX_INLINE_TXN_PARTS, MAX_UNCHARGED_TXN_PARTS, TXN_PART_COST_BYTES};
 use crate::server::placement::leave_consensus_thread;
-use crate::server::rpc::errors::{invalid, too_many_operations, too_many_requests};
+use crate::server::rpc::errors::{invalid, nested_too_deeply, too_many_operations, too_many_requests};
 use crate::server::rpc::status::Status;
 use crate::service::{Account, Share, Use};
 
@@ -37,8 +37,7 @@ pub(super) struct Received {
 impl Received {
     /// Returns the decoded transaction and the memory reserved for it.
     pub(super) async fn unpack(mut self, account: &Arc<Account>) -> Result<(TxnRequest, Share), Status> {
-        let parts =
-            count_encoded(&self.encoded, 1).ok_or_else(too_many_operations)? + count_decoded(&self.decoded);
+        let parts = count_encoded(&self.encoded, 1)? + count_decoded(&self.decoded);
         if parts > MAX_INLINE_TXN_PARTS {
             leave_consensus_thread().await;
         }
@@ -101,10 +100,12 @@ fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     })
 }
 
-/// Counts an encoded transaction's parts. Returns `None` if there are too many, or the nesting is too deep.
-fn count_encoded(transaction: &[u8], depth: usize) -> Option<usize> {
-    let add = |sum: usize, more| Some(sum + more).filter(|sum| *sum <= Limits::WIDE.operations);
-    let mut sum = (depth <= Limits::WIDE.depth).then_some(0)?;
+/// Counts an encoded transaction's parts. Fails if there are too many, or the nesting is too deep.
+fn count_encoded(transaction: &[u8], depth: usize) -> Result<usize, Status> {
+    let add = |sum: usize, more| {
+        Some(sum + more).filter(|sum| *sum <= Limits::WIDE.operations).ok_or_else(too_many_operations)
+    };
+    let mut sum = (depth <= Limits::WIDE.depth).then_some(0).ok_or_else(nested_too_deeply)?;
     for (list, part) in fields(transaction) {
         sum = add(sum, 1)?;
         if let SUCCESS | FAILURE = list {
@@ -113,7 +114,7 @@ fn count_encoded(transaction: &[u8], depth: usize) -> Option<usize> {
             }
         }
     }
-    Some(sum)
+    Ok(sum)
 }
 
 fn count_decoded(transaction: &TxnRequest) -> usize {
@@ -171,7 +172,7 @@ mod tests {
     #[test]
     fn parts_are_counted_at_all_levels_but_not_in_values() {
         const TOO_MANY: usize = Limits::WIDE.operations + 1;
-        let is_rejected = |request: &TxnRequest| count_encoded(&request.encode_to_vec(), 1).is_none();
+        let is_rejected = |request: &TxnRequest| count_encoded(&request.encode_to_vec(), 1).is_err();
         let empty =
             |count| TxnRequest { success: vec![RequestOp::default(); count], ..TxnRequest::default() };
         let nested = |inner| {

@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
 
-use crate::limits::{MAX_WATCH_REQUESTS_PER_BATCH, WATCH_COST_BYTES};
+use crate::limits::WATCH_COST_BYTES;
+use crate::limits::watches::MAX_WATCH_REQUESTS_PER_BATCH;
 use crate::server::rpc::errors;
 use crate::server::rpc::status::Status;
 use crate::service::{Account, Share, Use};

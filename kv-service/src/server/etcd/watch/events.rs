@@ -5,18 +5,26 @@ use kv_client::command::{ChangeRecord, ChangeRecords, KeyValue};
 use kv_client::etcd::etcdserverpb::{ResponseHeader, WatchResponse};
 use kv_client::etcd::mvccpb::event::EventType;
 use kv_client::etcd::mvccpb::{self, Event};
-use prost::encoding::int64;
+use prost::Message;
+use prost::encoding::{int32, int64};
 
+use crate::backup::etcd::key_value::{begin_field, delimited_field_len, encode_as_field, field_len};
 use crate::server::etcd::kv::key_value;
 use crate::server::rpc::Api;
 use crate::server::rpc::call::unexpected;
-use crate::server::rpc::framing::{Encoding, PREFIX_BYTES, prefix};
+use crate::server::rpc::framing::{PREFIX_BYTES, prefix};
 use crate::server::rpc::responses::ResponseSender;
 use crate::server::rpc::status::Status;
 use crate::store::Encoded;
 
-/// Protobuf field number of `WatchResponse.watch_id`.
+/// Protobuf field numbers of `WatchResponse`.
 const WATCH_ID: u32 = 2;
+const EVENTS: u32 = 11;
+
+/// Protobuf field numbers of `Event`.
+const TYPE: u32 = 1;
+const KV: u32 = 2;
+const PREV_KV: u32 = 3;
 
 /// A batch of gRPC responses for one stream's watches, which are written together.
 pub(super) struct Responses {
@@ -84,16 +92,42 @@ pub(super) fn responses(
     }))
 }
 
-/// Encodes the [`responses`] as gRPC messages.
-pub(super) fn encode(api: &Api, records: &Bytes, next: u64) -> Result<Encoded, Status> {
-    let mut bytes = Vec::with_capacity(records.len());
-    let mut last = None;
-    for (revision, response) in responses(api, records, next)? {
-        Encoding::Grpc.write(&response, &mut bytes);
-        last = Some(revision);
+/// Encodes the [`responses`] as gRPC messages, straight from the records.
+pub(super) fn encode(api: &Api, records: &[u8], next: u64) -> Result<Encoded, Status> {
+    let changes: Result<Vec<_>, _> = ChangeRecords::new(records).collect();
+    let mut changes = changes.map_err(|_incomplete| unexpected())?;
+    changes.truncate(changes.partition_point(|change| change.new.meta.mod_revision < next));
+    let header = super::header(api, 0);
+    let revisions = changes.chunk_by(|left, right| left.new.meta.mod_revision == right.new.meta.mod_revision);
+    let messages = revisions.map(|changes| {
+        let revision = changes[0].new.meta.mod_revision.cast_signed();
+        let head =
+            WatchResponse { header: Some(ResponseHeader { revision, ..header }), ..Default::default() };
+        let events = changes.iter().map(|change| delimited_field_len(event_len(change)));
+        (head.encoded_len() + events.sum::<usize>(), head, changes)
+    });
+    let mut bytes = Vec::with_capacity(messages.clone().map(|(length, ..)| PREFIX_BYTES + length).sum());
+    for (length, head, changes) in messages {
+        bytes.extend_from_slice(&prefix(length));
+        head.encode_raw(&mut bytes);
+        changes.iter().for_each(|change| encode_event(change, &mut bytes));
     }
-    bytes.shrink_to_fit();
+    let last = changes.last().map(|change| change.new.meta.mod_revision);
     Ok(Encoded { bytes: bytes.into(), last, next })
+}
+
+fn event_len(change: &ChangeRecord<'_>) -> usize {
+    let kind = if change.is_deletion() { int32::encoded_len(TYPE, &EventType::Delete.into()) } else { 0 };
+    kind + field_len(&change.new) + change.previous.as_ref().map_or(0, field_len)
+}
+
+fn encode_event(change: &ChangeRecord<'_>, out: &mut Vec<u8>) {
+    begin_field(EVENTS, event_len(change), out);
+    if change.is_deletion() {
+        int32::encode(TYPE, &EventType::Delete.into(), out);
+    }
+    encode_as_field(KV, &change.new, out);
+    change.previous.iter().for_each(|previous| encode_as_field(PREV_KV, previous, out));
 }
 
 /// Splits the result of [`encode`] into its messages, without their prefixes.

@@ -39,7 +39,8 @@ pub(super) struct Watcher {
     reports_progress: bool,
     /// Whether the watch has sent changes since the last call of [`idle_progress`](Self::idle_progress).
     has_sent: bool,
-    is_behind: bool,
+    /// Whether the watch has more to read, instead of waiting for a change.
+    pub(super) is_behind: bool,
     _memory: Share,
     _watch_count_guard: Option<WatchGuard>,
 }
@@ -90,8 +91,14 @@ impl Watcher {
         Limits::WIDE
             .check_range(&query.start, &query.end, &[])
             .map_err(|error| errors::command(&error).text.into_owned())?;
-        feed.may_watch(api.user, &query)
-            .map_err(|error| if error == AccessError::LoggedOut { LOGGED_OUT } else { DENIED })?;
+        feed.may_watch(api.user, &query).map_err(|error| {
+            if error == AccessError::LoggedOut {
+                return LOGGED_OUT;
+            }
+            let keys = kv_client::command::KeyRange { start: &query.start, end: &query.end };
+            api.client.log_denial(api.user, "watch", Some(kv_client::command::Keys::Range(keys)));
+            DENIED
+        })?;
         if !query.end.is_empty() && query.end <= query.start {
             return Err("mvcc: watcher range is empty".to_owned());
         }

@@ -1,9 +1,11 @@
 //! Per-stream wakers, which tell a connection's task which HTTP/2 streams to poll.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Wake, Waker};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// A FIFO queue of woken streams.
 #[derive(Default)]
@@ -19,8 +21,7 @@ struct State {
 
 impl WakeQueue {
     fn state(&self) -> MutexGuard<'_, State> {
-        // A panic never leaves the state invalid, so a poisoned lock is safe to use.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Moves the woken streams to the end of `ready`.

@@ -1,6 +1,6 @@
 //! Describes the node that served a page, so that the key browser's undo commands target the right cluster.
 
-use kv_client::escape::shell_bytes;
+use kv_client::internal::escape::shell_bytes;
 use serde::Serialize;
 
 use crate::server::rpc::Api;

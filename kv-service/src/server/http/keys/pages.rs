@@ -1,6 +1,6 @@
 //! Builds the key browser's JSON pages (listings, history and values), limited to the keys that the user may read.
 
-use kv_client::browsing::{self as page, Binary, Kind, Number, PREVIEW_BYTES, Page};
+use kv_client::internal::browsing::{self as page, Binary, Kind, Number, PREVIEW_BYTES, Page};
 use serde::Serialize;
 
 use super::origin::Origin;

@@ -3,9 +3,9 @@
 //! One change of a Kubernetes object spans several revisions: a deletion first marks the object as
 //! terminating, and controllers follow an update with status writes. The command covers all of them.
 
-use kv_client::escape::shell_option;
-use kv_client::undo::kubernetes::{is_encrypted, is_object, is_terminating};
-use kv_client::undo::{command, command_between};
+use kv_client::internal::escape::shell_option;
+use kv_client::internal::undo::kubernetes::{is_encrypted, is_object, is_terminating};
+use kv_client::internal::undo::{command, command_between};
 
 use crate::store::Store;
 

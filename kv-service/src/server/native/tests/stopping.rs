@@ -19,7 +19,7 @@ struct Listing {
 }
 
 impl Listing {
-    /// The node cannot begin to read the keys until `busy_time` has passed.
+    /// Sorting the keys is a long read, which the node cannot begin until `busy_time` has passed.
     async fn start(busy_time: Duration) -> Self {
         let node = Node::start().await;
         let (mut writer, _served) = node.connect().await;
@@ -51,7 +51,7 @@ impl Listing {
         );
         let mut clients = Clients::default();
         clients.connections.spawn(async { served.await.unwrap() });
-        let body = r#"{"key":"aw==","range_end":"bA=="}"#;
+        let body = r#"{"key":"aw==","range_end":"bA==","sort_target":"MOD","sort_order":"ASCEND"}"#;
         let list =
             format!("POST /v3/kv/range HTTP/1.1\r\nhost: a\r\ncontent-length: {}\r\n\r\n{body}", body.len());
         client.write_all(list.as_bytes()).await.unwrap();

@@ -3,7 +3,7 @@
 use kv_client::protocol::Reason;
 
 use super::*;
-use crate::limits::REQUEST_COST_BYTES;
+use crate::limits::{MAX_INLINE_LEASE_ITEMS, REQUEST_COST_BYTES};
 use crate::service::Work;
 
 const READS: u64 = 100;
@@ -20,7 +20,7 @@ pub(super) fn request(id: u64, body: Body, command: Vec<u8>) -> WriteBuffer {
 async fn a_queued_read_holds_memory_until_its_deadline() {
     let node = Node::start().await;
     let (service, (mut client, _served)) = (&node.context.service, node.connect().await);
-    for lease in 1..=100 {
+    for lease in 1..=MAX_INLINE_LEASE_ITEMS + 1 {
         let mut command = Vec::new();
         Command::GrantLease { lease, ttl_ms: 60_000 }.encode(&mut command).unwrap();
         client.write_all_buf(&mut request(lease, Body::Write { tag: None }, command)).await.unwrap();

@@ -1,11 +1,9 @@
 //! Executes [`roster`](crate::membership::roster) edits on the leader, such as adding, promoting or moving a member.
 //! Also publishes this node's addresses at startup.
 
-use std::sync::PoisonError;
-
 use kv_client::command::UserId;
-use kv_client::protocol::{BadRequest, Reason, Refusal, decode_head};
-use raft_core::configuration::{ChangeError, Configuration, MemberChange};
+use kv_client::protocol::{Reason, Refusal, decode_head};
+use raft_core::configuration::{ChangeError, Configuration, Member, MemberChange};
 use raft_core::error::ProposeError;
 use raft_core::node::{Consistency, Observation};
 use raft_core::types::NodeId;
@@ -13,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::limits::{MEMBER_CHANGE_BACKOFF, PROFILE_PUBLISH_BACKOFF};
 use crate::membership::roster::{
-    Applicant, ClaimAnswer, Denial, Details, Edit, EditResult, NOTES_MIN_VERSION,
+    Applicant, ClaimAnswer, Denial, Details, Edit, EditResult, IdSource, NOTES_MIN_VERSION,
 };
 use crate::node::calls::forward::Repeat;
 use crate::node::reconfiguration::{ReconfigError, change_members, is_retryable};
@@ -39,7 +37,6 @@ impl Service {
                 || PeerRequest::Edit { deadline_ms: millis_until(deadline), user, edit: edit.clone() };
             let response = match self.send_to_leader(request, repeat, deadline).await {
                 Route::Answered(response) => response,
-                Route::OldLeader => return Ok(Err(Denial::OldCluster)),
                 Route::Local => match self.handle_edit(&edit, user, deadline).await {
                     ServiceResponse { result: Err(refusal), .. } if is_temporary(&refusal) => {
                         sleep(MEMBER_CHANGE_BACKOFF).await;
@@ -50,7 +47,6 @@ impl Service {
             };
             return match response.result {
                 Ok(_) => decode_head(&response.data).map_err(|_| Refusal::Unknown(Reason::LeadershipLost)),
-                Err(Refusal::BadRequest(BadRequest::Undecodable { .. })) => Ok(Err(Denial::OldCluster)),
                 Err(refusal) => Err(refusal),
             };
         }
@@ -84,6 +80,8 @@ impl Service {
             Edit::Promote { id } => self.wait_for_learner(*id).await.is_none(),
             _ => false,
         };
+        let respelled = self.respell_claim(edit).await;
+        let edit = respelled.as_ref().unwrap_or(edit);
         let mut edited = Err(Denial::NotFound);
         let plan = |members: &Configuration| {
             let (member, details) = edit.plan(members, self.parts.profile.max_learners)?;
@@ -97,7 +95,9 @@ impl Service {
             Ok((vec![cap_version(members, MemberChange::Put(member))], notes))
         };
         match change_members(&self.parts.node, None, margin_before(deadline), plan).await {
-            Ok(entry) => tracing::info!(%entry, ?edit, "membership changed"),
+            Ok(entry) => {
+                tracing::info!(user = %self.access().describe(user), %entry, ?edit, "membership changed")
+            }
             Err(ReconfigError::Denied(denial)) => return Ok(Err(denial)),
             Err(ReconfigError::Propose(ProposeError::Change(ChangeError::Unchanged))) => {}
             Err(ReconfigError::Propose(ProposeError::Change(error))) if !is_retryable(&error) => {
@@ -106,6 +106,28 @@ impl Service {
             Err(error) => return Err(self.change_refusal(error)),
         }
         Ok(edited)
+    }
+
+    /// If a claim matches no member as written, returns it with the address of the member that resolves to the same socket.
+    /// etcd compares peer URLs in this way.
+    async fn respell_claim(&self, edit: &Edit) -> Option<Edit> {
+        let Edit::Claim(node) = edit else { return None };
+        let members = self.observed.borrow().configuration.clone()?;
+        if edit.plan(&members, None) != Err(Denial::NotFound) {
+            return None;
+        }
+        let resolve = async |address: &str| self.parts.connector.resolve(address).await.unwrap_or_default();
+        let claimed = resolve(&node.peer.address).await;
+        let unstarted =
+            |member: &&Member| Details::for_member(&members, member.id).source == IdSource::Reserved;
+        for member in members.members().iter().filter(unstarted) {
+            if resolve(&member.peer_address).await.iter().any(|socket| claimed.contains(socket)) {
+                let mut node = node.clone();
+                node.peer.address.clone_from(&member.peer_address);
+                return Some(Edit::Claim(node));
+            }
+        }
+        None
     }
 
     /// Returns `Some` if, within one election timeout, the learner responds and catches up to the current commit index.
@@ -151,7 +173,7 @@ impl Service {
 
     /// Returns a random id for a member that has not started.
     pub(crate) fn random_member_id(&self) -> NodeId {
-        let mut rng = self.rng.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rng = self.rng.lock();
         // Force 16 hex digits: `etcdctl` pads shorter ids with spaces, which breaks scripts that split its output.
         NodeId::new(rng.next_u64() | 1 << 60).expect("one bit is set")
     }

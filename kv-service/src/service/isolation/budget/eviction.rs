@@ -7,7 +7,7 @@
 //! A refused reservation starts a round of three steps:
 //!
 //! 1. The eviction task samples every connection over one interval.
-//! 2. [`policy::decide`] chooses the victims.
+//! 2. [`policy::decide`] chooses the victims, among the connections of the user who holds the most.
 //! 3. Each victim with stalled bytes tries its socket once more, because bytes also stall when the node is paused or
 //!    short of CPU time. The connection closes only if its client is at fault: no byte moved, and the socket is full, a
 //!    flow-control window is closed, or a request is incomplete. Otherwise the connection is *spared*.
@@ -18,10 +18,11 @@
 mod policy;
 
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use kv_client::command::UserId;
 use tokio::sync::Notify;
 use tokio::task::yield_now;
 use tokio::time::sleep;
@@ -62,6 +63,8 @@ impl Default for Shortfall {
 /// The state that the eviction task shares with a connection's own task.
 #[derive(Debug, Default)]
 pub(super) struct EvictionState {
+    /// The id of the last user who sent a call.
+    user: AtomicU64,
     has_streams: AtomicBool,
     /// How many stalled bytes this connection must free for others when `end_streams` is notified. If 0, the connection
     /// is freeing memory for its own use, and resets every stream that has stalled for `STALLED_STREAM_TIME`.
@@ -97,6 +100,10 @@ impl Account {
         let is_reading = self.delayed_requests.load(Relaxed) == 0;
         let arriving = if is_reading { self.held(&[Use::Arriving]) } else { 0 };
         arriving + self.held(&[Use::Anonymous, Use::Expected])
+    }
+
+    pub(in crate::service) fn set_user(&self, user: UserId) {
+        self.eviction.user.store(user.0, Relaxed);
     }
 
     /// Records whether the last write would have blocked.
@@ -201,6 +208,7 @@ impl Account {
     /// Samples the interval since `start`, and resets the recorded refusals.
     fn take_sample(&self, start: Baseline) -> Sample {
         Sample {
+            user: self.eviction.user.load(Relaxed),
             waiting_bytes: start.waiting.min(self.waiting_for_client()),
             transferred_bytes: self.transferred.load(Relaxed).wrapping_sub(start.transferred),
             open_bytes: self.held(&[Use::Open]),

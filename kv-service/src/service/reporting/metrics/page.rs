@@ -1,9 +1,11 @@
 //! Renders the `/metrics` page from the node's current state.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use kv_client::command::RoleUsage;
 use kv_client::protocol::{MemberStatus, NodeStatus, Role};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, text};
@@ -38,6 +40,8 @@ pub(crate) struct Page {
     pub(crate) grpc_calls: Arc<GrpcCalls>,
     /// The store size, as counted against the quota.
     pub(crate) used_bytes: u64,
+    /// The roles that have a limit.
+    pub(crate) roles: Vec<RoleUsage>,
     pub(crate) budget: Arc<Budget>,
     pub(crate) memory: Arc<Memory>,
     pub(crate) log: Arc<LogStats>,
@@ -45,6 +49,10 @@ pub(crate) struct Page {
     pub(crate) peers: Vec<(NodeId, Arc<PeerStatistics>)>,
     /// The earliest expiry time among the certificates in use.
     pub(crate) certificate_expiry: Option<SystemTime>,
+    /// The subjects of client certificates that are near their end.
+    pub(crate) expiring_clients: Vec<(String, SystemTime)>,
+    /// The certificate files that the node could not reload.
+    pub(crate) refused_files: BTreeSet<String>,
     /// Whether members have different data after the same log entry.
     pub(crate) has_diverged: bool,
     /// Whether another cluster expects one of its members at the address of this node.
@@ -148,7 +156,7 @@ impl Page {
             "Processes rejected for running from a copy of a member's data directory",
             self.refused_copies,
         )?;
-        let help = "1 if a learner was recovered into a second cluster that is also serving (split brain)";
+        let help = "1 if a recovered learner or a restored node serves as a second cluster (split brain)";
         to.gauge("kv_recovered_learner", help, self.has_recovered_learner)?;
         let help = "1 if the node has applied none of its pending entries for 5 seconds";
         to.gauge("kv_writes_stalled", help, self.is_stalled)?;
@@ -177,7 +185,7 @@ impl Page {
         to.gauge("kv_backup_enabled", "1 if a continuous backup target is configured", backup.is_some())?;
         let help = "1 if the backup target is unusable, or the backup is more than 30 s behind";
         to.gauge("kv_backup_failing", help, backup.is_some_and(|backup| backup.problem.is_some()))?;
-        let help = "1 if the backup target has another cluster's data, clock skew or undeleted old objects; run kvctl doctor";
+        let help = "1 if the backup target has a corrupt object, another cluster's data, clock skew or undeleted objects";
         to.gauge("kv_backup_warning", help, backup.is_some_and(|backup| backup.warning.is_some()))?;
         let help = "Age of the oldest write that may not be backed up yet, as seen by this node";
         to.gauge("kv_backup_lag_seconds", help, backup.map_or(Duration::ZERO, |backup| backup.lag))
@@ -241,6 +249,18 @@ impl Page {
         to.gauge("etcd_server_quota_backend_bytes", "Same as kv_store_quota_bytes", store.quota)
     }
 
+    fn role_limits(&self, to: &mut Writer<'_>) -> fmt::Result {
+        let values =
+            |value: fn(&RoleUsage) -> u64| self.roles.iter().map(move |usage| (&usage.role, value(usage)));
+        to.gauges(
+            ("kv_role_bytes", "role"),
+            "Quota used by each role with limits",
+            values(|usage| usage.bytes),
+        )?;
+        let limits = values(|usage| usage.limits.bytes).filter(|(_, limit)| *limit > 0);
+        to.gauges(("kv_role_limit_bytes", "role"), "Limit on kv_role_bytes", limits)
+    }
+
     fn network(&self, to: &mut Writer<'_>) -> fmt::Result {
         let traffic = &self.traffic;
         let help = "Outgoing peer messages dropped, for example because a connection closed";
@@ -289,6 +309,16 @@ impl Page {
             let help = "Earliest expiry among the node's certificates and CAs, as Unix time";
             to.gauge("kv_certificate_expiry_timestamp_seconds", help, expiry.as_secs())?;
         }
+        let help = "Expiry of each client certificate in use that has less than 30 days left, as Unix time";
+        let seconds = |at: &SystemTime| at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let clients = self.expiring_clients.iter().map(|(subject, at)| (subject, seconds(at)));
+        to.gauges(("kv_client_certificate_expiry_timestamp_seconds", "subject"), help, clients)?;
+        let help = "1 for each certificate file that the node could not reload, and would not start with";
+        to.gauges(
+            ("kv_tls_file_refused", "file"),
+            help,
+            self.refused_files.iter().map(|file| (file, 1_u64)),
+        )?;
         let help = "Log messages dropped because the log output was blocked or full";
         to.counter("kv_log_lines_dropped", help, log_queue::dropped_lines())?;
         let help = "Unusual certificate chains that needed the fallback verifier, certval";
@@ -315,6 +345,7 @@ impl Collector for Page {
         self.members(to)?;
         self.requests(to)?;
         self.store(to)?;
+        self.role_limits(to)?;
         self.disk(to)?;
         self.backup(to)?;
         self.network(to)?;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use kv_client::escape::printable;
+use kv_client::internal::escape::printable;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeCounterValue, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use raft_core::metrics::{Durations, Histogram};
@@ -85,6 +85,9 @@ impl Writer<'_> {
 
 /// Converts OpenMetrics to the older Prometheus text format, in which a counter's `HELP` and `TYPE` lines include the
 /// `_total` suffix. Also strips `.0` from whole numbers to match etcd, because scripts parse them as integers.
+///
+/// prometheus-client's encoder for this format writes small bucket bounds with an exponent, which would rename their
+/// series.
 pub(super) fn to_prometheus_text(open_metrics: &str) -> String {
     let mut page = String::with_capacity(open_metrics.len());
     let mut lines = open_metrics.lines().filter(|line| *line != "# EOF");

@@ -7,7 +7,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::limits::STORE_STATUS_TIMEOUT;
 use crate::service::Service;
-use crate::store::Store;
+use crate::store::{Stats, Store};
 use crate::tasks::retention::used_bytes;
 
 /// The smallest reported size. etcd's database is never empty, and `etcdctl` divides by its size.
@@ -16,11 +16,17 @@ const MIN_REPORTED_BYTES: u64 = 4096;
 impl Service {
     /// The store size as counted against the quota. While the store is busy, this is the last size that it published.
     pub(crate) async fn used_bytes(&self) -> u64 {
+        self.reported_bytes(self.store_stats().await.as_ref())
+    }
+
+    /// Returns `None` while the store is busy.
+    pub(super) async fn store_stats(&self) -> Option<Stats> {
         let read = self.parts.node.read(Consistency::Serializable, Store::stats);
-        let bytes = match timeout(STORE_STATUS_TIMEOUT, read).await {
-            Ok(Ok(stats)) => used_bytes(&stats),
-            _ => self.parts.shared.activity.memory.footprint().size(),
-        };
+        timeout(STORE_STATUS_TIMEOUT, read).await.ok()?.ok()
+    }
+
+    pub(super) fn reported_bytes(&self, stats: Option<&Stats>) -> u64 {
+        let bytes = stats.map_or_else(|| self.parts.shared.activity.memory.footprint().size(), used_bytes);
         bytes.max(MIN_REPORTED_BYTES)
     }
 
@@ -50,7 +56,7 @@ impl Service {
         if let Some(member) =
             members.iter().find(|member| member.watched_from.is_some_and(|at| at <= revision))
         {
-            let member = &member.report.status.name;
+            let member = &member.status.name;
             tracing::info!(revision, %member, "a watch has yet to read the compacted revision: defragment again later");
             return None;
         }

@@ -4,11 +4,12 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use foldhash::quality::RandomState;
 use kv_client::command::UserId;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -87,17 +88,13 @@ pub(in crate::service) struct Load {
     /// The open connections that have ever created a watch, keyed by pointer address.
     watchers: Mutex<BTreeMap<usize, Arc<Connection>>>,
     pub(super) slow: SlowLog,
-}
-
-/// A panic never leaves the counts invalid, so a poisoned lock is safe to use.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) denials: super::denials::Denials,
 }
 
 impl Load {
     pub(in crate::service) fn new(slow: SlowLog) -> Self {
-        let (hasher, shards, watchers) = Default::default();
-        Self { started: Instant::now(), hasher, shards, watchers, slow }
+        let (hasher, shards, watchers, denials) = Default::default();
+        Self { started: Instant::now(), hasher, shards, watchers, slow, denials }
     }
 
     /// Calls `count` with this thread's sketches and the number of the counting period that contains `now`.
@@ -105,7 +102,7 @@ impl Load {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
         thread_local!(static SHARD: usize = THREADS.fetch_add(1, Ordering::Relaxed) % MAX_COUNT_SHARDS);
         let shard = &self.shards[SHARD.with(|shard| *shard)];
-        count(lock(&shard.0).get_or_insert_default(), self.period(now));
+        count(shard.0.lock().get_or_insert_default(), self.period(now));
     }
 
     fn period(&self, now: Instant) -> u64 {
@@ -113,11 +110,11 @@ impl Load {
     }
 
     pub(super) fn add_watcher(&self, connection: &Arc<Connection>) {
-        lock(&self.watchers).insert(Arc::as_ptr(connection).addr(), Arc::clone(connection));
+        self.watchers.lock().insert(Arc::as_ptr(connection).addr(), Arc::clone(connection));
     }
 
     pub(super) fn remove_watcher(&self, connection: &Arc<Connection>) {
-        lock(&self.watchers).remove(&Arc::as_ptr(connection).addr());
+        self.watchers.lock().remove(&Arc::as_ptr(connection).addr());
     }
 
     /// Returns the top counts over the current and previous periods.
@@ -134,7 +131,7 @@ impl Load {
                 .collect(),
             ..NodeCounts::default()
         };
-        let watchers: Vec<_> = lock(&self.watchers).values().cloned().collect();
+        let watchers: Vec<_> = self.watchers.lock().values().cloned().collect();
         // Kind 0 is clients, and kind 1 is connections.
         for kind in 0..2 {
             counts.sources.extend(self.largest(period, |sketches| &sketches.sources[kind]));
@@ -161,7 +158,7 @@ impl Load {
     ) -> Vec<(K, Counts)> {
         let mut sums = BTreeMap::<K, Counts>::new();
         for shard in &self.shards {
-            let recent = lock(&shard.0).as_ref().map(|sketches| select(sketches).recent(period));
+            let recent = shard.0.lock().as_ref().map(|sketches| select(sketches).recent(period));
             for (item, counts) in recent.into_iter().flatten() {
                 *sums.entry(item).or_default() += counts;
             }

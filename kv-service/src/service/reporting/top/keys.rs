@@ -1,7 +1,7 @@
 //! Extracts the keys of a request, for `kvctl top` and the slow request log.
 
 use kv_client::command::{Keys, Operation, Properties, Transaction};
-use kv_client::escape::printable_bytes;
+use kv_client::internal::escape::printable_bytes;
 
 use super::prefix::Prefix;
 use crate::limits::top::MAX_PREFIX_BYTES;

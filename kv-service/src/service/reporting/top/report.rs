@@ -7,7 +7,8 @@ use std::net::SocketAddr;
 use std::ops::Bound;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use kv_client::escape::printable;
+use kv_client::command::RoleUsage;
+use kv_client::internal::escape::printable;
 use serde_json::{Value, json};
 
 use super::counts::{NodeCounts, Source};
@@ -16,15 +17,8 @@ use super::sketch::Counts;
 use super::stored::ScanResult;
 use crate::store::Access;
 
-/// Why a member's counts are missing from the report.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum MissingReason {
-    NoResponse,
-    OldRelease,
-}
-
-/// A member's name and counts.
-pub(super) type Node = (String, Result<NodeCounts, MissingReason>);
+/// A member's name, and its counts if it responded.
+pub(super) type Node = (String, Option<NodeCounts>);
 
 /// A count and a rate, summed over nodes. Each node's count may cover a different time window.
 #[derive(Clone, Copy, Debug, Default)]
@@ -69,7 +63,7 @@ impl Rates {
 
 pub(super) fn create(nodes: &[Node], stored: Option<&ScanResult>, access: &Access, rows: usize) -> Value {
     let counted: Vec<_> =
-        nodes.iter().filter_map(|(name, counts)| Some((&**name, counts.as_ref().ok()?))).collect();
+        nodes.iter().filter_map(|(name, counts)| Some((&**name, counts.as_ref()?))).collect();
     json!({
         "nodes": nodes.iter().map(node_row).collect::<Vec<_>>(),
         "store": stored.map(|stored| store_section(stored, rows)),
@@ -79,12 +73,18 @@ pub(super) fn create(nodes: &[Node], stored: Option<&ScanResult>, access: &Acces
     })
 }
 
-fn node_row((name, counts): &Node) -> Value {
-    let problem = counts.as_ref().err().map(|missing| match missing {
-        MissingReason::NoResponse => "is not responding, so its clients are not shown",
-        MissingReason::OldRelease => "runs an older release of kvd, so its clients are not shown: upgrade it",
+/// The roles that store the most, that have the most leases, and that are closest to their limit.
+pub(super) fn role_rows(mut roles: Vec<RoleUsage>, rows: usize) -> Vec<Value> {
+    keep_largest(&mut roles, rows, |usage| {
+        [usage.bytes, usage.leases, (usage.bytes * 1000).checked_div(usage.limits.bytes).unwrap_or(0)]
     });
-    let seconds = counts.as_ref().ok().map(|counts| counts.millis as f64 / 1e3);
+    let row = |usage: &RoleUsage| json!({ "role": printable(&usage.role), "bytes": usage.bytes, "leases": usage.leases, "limits": usage.limits });
+    roles.iter().map(row).collect()
+}
+
+fn node_row((name, counts): &Node) -> Value {
+    let problem = counts.is_none().then_some("is not responding, so its clients are not shown");
+    let seconds = counts.as_ref().map(|counts| counts.millis as f64 / 1e3);
     json!({ "name": printable(name), "seconds": seconds, "problem": problem })
 }
 
@@ -106,6 +106,7 @@ fn store_section(stored: &ScanResult, rows: usize) -> Value {
         "age_seconds": stored.finished_at.elapsed().as_secs(),
         "keys": stored.stats.keys,
         "bytes": stored.stats.bytes,
+        "leases": stored.stats.leases,
         "history_bytes": stored.stats.history_bytes,
         "prefixes": largest.collect::<Vec<_>>(),
     })
@@ -212,8 +213,7 @@ mod tests {
             prefixes: prefixes.map(|(prefix, count)| (prefix.to_vec(), writes(count))).into(),
             uses: prefixes.map(|(prefix, count)| (source, prefix.to_vec(), writes(count))).into(),
         };
-        let nodes =
-            [("a", Ok(counts(10_000))), ("b", Ok(counts(20_000))), ("c", Err(MissingReason::OldRelease))];
+        let nodes = [("a", Some(counts(10_000))), ("b", Some(counts(20_000))), ("c", None)];
         let nodes = nodes.map(|(name, counts)| (name.to_owned(), counts));
         let report = create(&nodes, None, &SharedAccess::default().get(), 2);
 
@@ -223,6 +223,6 @@ mod tests {
         assert_eq!((&client["prefix"], &client["prefix_base64"]), (&json!(r"/a/\xff/"), &json!("L2Ev/y8=")));
         let shown: Vec<_> = report["prefixes"].as_array().unwrap().iter().map(|row| &row["prefix"]).collect();
         assert_eq!(shown, [r"/a/\xff/", r"/a/\xff/x/"]);
-        assert!(report["nodes"][2]["problem"].as_str().unwrap().contains("older release"));
+        assert!(report["nodes"][2]["problem"].as_str().unwrap().contains("not responding"));
     }
 }

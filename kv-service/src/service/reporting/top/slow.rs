@@ -1,23 +1,24 @@
 //! The slow request log: one rate-limited line per request, with its client, keys and time per stage. Values are never
 //! logged.
 
-use std::mem;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use kv_client::command::UserId;
-use kv_client::protocol::Body;
+use bytes::Bytes;
+use kv_client::command::{AccessError, Command, KeyRange, Keys, UserId};
+use kv_client::protocol::{Body, Refusal};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::keys::{RequestKeys, quoted};
+use super::line_limit::LineLimit;
 use super::meter::Meter;
 use crate::config::ServiceConfig;
-use crate::limits::top::{MAX_SLOW_LINES_PER_BURST, SLOW_LINE_INTERVAL};
 use crate::service::{Client, Request, ServiceResponse};
 use crate::store::SharedAccess;
 
-/// What a request is waiting for. docs/monitoring-reference.md describes each stage.
+/// What a request is waiting for. docs/monitoring.md describes each stage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
     Admission,
@@ -37,36 +38,15 @@ const STAGES: [&str; Stage::Retries as usize + 1] =
 #[derive(Debug)]
 pub(in crate::service) struct SlowLog {
     threshold: Duration,
-    access: SharedAccess,
+    pub(super) access: SharedAccess,
     /// Only slow requests take this lock.
-    rate_limit: Mutex<RateLimit>,
-}
-
-#[derive(Debug)]
-struct RateLimit {
-    /// Each logged line advances this time by `SLOW_LINE_INTERVAL`. A line is suppressed if it would move this time
-    /// more than `MAX_SLOW_LINES_PER_BURST` intervals into the future.
-    used_until: Instant,
-    omitted: u64,
+    rate_limit: Mutex<LineLimit>,
 }
 
 impl SlowLog {
     pub(in crate::service) fn new(config: &ServiceConfig, access: SharedAccess) -> Self {
-        let rate_limit = Mutex::new(RateLimit { used_until: Instant::now(), omitted: 0 });
+        let rate_limit = Mutex::new(LineLimit::new(Instant::now()));
         Self { threshold: config.slow_request, access, rate_limit }
-    }
-
-    /// If the rate limit allows another line, returns how many lines were suppressed since the last one.
-    fn allow(&self, now: Instant) -> Option<u64> {
-        // A panic cannot leave the rate limiter inconsistent, so a poisoned lock is safe to use.
-        let mut rate_limit = self.rate_limit.lock().unwrap_or_else(PoisonError::into_inner);
-        let until = rate_limit.used_until.max(now) + SLOW_LINE_INTERVAL;
-        if until > now + SLOW_LINE_INTERVAL * MAX_SLOW_LINES_PER_BURST {
-            rate_limit.omitted += 1;
-            return None;
-        }
-        rate_limit.used_until = until;
-        Some(mem::take(&mut rate_limit.omitted))
     }
 }
 
@@ -77,6 +57,8 @@ pub(crate) struct Trace {
     user: UserId,
     kind: &'static str,
     touched: Option<RequestKeys>,
+    /// The command of a user who has logged in, so that a denial can name the key at fault.
+    command: Option<Bytes>,
     started_at: Instant,
     stage: Stage,
     /// Time spent in each stage, up to the last stage change.
@@ -87,26 +69,35 @@ pub(crate) struct Trace {
 }
 
 impl Trace {
-    /// Returns `None` for the node's own requests, and for those that wait by design.
+    /// Returns `None` for the node's own requests. One that waits by design is logged only if it is denied.
     pub(crate) fn for_request(client: &Client, request: &Request) -> Option<Self> {
-        let kind = match request.body {
-            Body::Write { .. } if request.is_change() => "write",
-            Body::Write { .. } | Body::Read { .. } => "read",
-            Body::Hash { .. } => "hash",
-            Body::RenewLease { .. } | Body::Lease { .. } | Body::Leases { .. } => "lease",
-            _ => return None,
+        let mut touched = request.keys;
+        let (kind, may_wait) = match &request.body {
+            Body::Write { .. } if request.is_change() => ("write", false),
+            Body::Write { .. } | Body::Read { .. } => ("read", false),
+            Body::Hash { .. } => ("hash", false),
+            Body::RenewLease { .. } | Body::Lease { .. } | Body::Leases { .. } => ("lease", false),
+            Body::Watch(query) => {
+                touched = Some(RequestKeys::from_keys(Keys::Range(KeyRange {
+                    start: &query.start,
+                    end: &query.end,
+                })));
+                ("watch", true)
+            }
+            _ => ("administration", true),
         };
         let user = Some(request.context.caller.user).filter(|user| *user != UserId::CLUSTER)?;
         Some(Self {
             meter: Arc::clone(client.meter.as_ref()?),
             user,
             kind,
-            touched: request.keys,
+            touched,
+            command: (user != UserId::NONE).then(|| request.command.clone()),
             started_at: request.context.started_at,
             stage: Stage::Admission,
             micros: [0; STAGES.len()],
             is_retryable: false,
-            has_ended: AtomicBool::new(false),
+            has_ended: AtomicBool::new(may_wait),
         })
     }
 
@@ -142,6 +133,9 @@ impl Trace {
     /// Ends the trace, or discards it if the request will be retried. `is_awaited` returns whether the client is still
     /// waiting.
     pub(crate) fn end_with_response(&self, response: &ServiceResponse, is_awaited: impl Fn() -> bool) {
+        if matches!(response.result, Err(Refusal::Access(AccessError::Denied))) {
+            self.meter.log_denial_with(self.user, self.kind, || self.denied_keys().or(self.touched));
+        }
         if self.is_retryable && response.must_retry() && is_awaited() {
             return self.discard();
         }
@@ -150,6 +144,14 @@ impl Trace {
             (Ok(_), true) => "done".to_owned(),
             (Ok(_), false) => "done after the client stopped waiting".to_owned(),
         });
+    }
+
+    fn denied_keys(&self) -> Option<RequestKeys> {
+        let Ok(Command::Transaction(transaction)) = Command::parse_wide(self.command.as_ref()?) else {
+            return None;
+        };
+        let access = self.meter.load.slow.access.get();
+        access.rights(self.user).ok()?.first_denied(&transaction).map(RequestKeys::from_keys)
     }
 
     pub(crate) fn end(&self, outcome: impl FnOnce() -> String) {
@@ -161,15 +163,14 @@ impl Trace {
         if elapsed < log.threshold {
             return;
         }
-        let Some(omitted) = log.allow(now) else { return };
+        let Some(omitted) = log.rate_limit.lock().allow(now) else { return };
         let stages = STAGES.iter().zip(self.micros_after(elapsed)).filter(|(_, micros)| *micros > 0);
         let stages: Vec<_> =
             stages.map(|(name, micros)| format!("{name} {:.1} ms", f64::from(micros) / 1e3)).collect();
-        let remote = self.meter.connection.remote;
         tracing::warn!(
             kind = self.kind,
             took_ms = elapsed.as_millis() as u64,
-            client = %remote.map_or_else(|| "unix".to_owned(), |remote| remote.to_string()),
+            client = %self.meter.client_text(),
             user = log.access.get().name(self.user).map(|name| tracing::field::display(quoted(name.as_bytes()))),
             range = self.touched.map(|touched| tracing::field::display(touched.text())),
             writes = self.touched.map(|touched| touched.writes).filter(|writes| *writes > 1),
@@ -184,20 +185,5 @@ impl Trace {
 impl Drop for Trace {
     fn drop(&mut self) {
         self.end(|| "the client stopped waiting".to_owned());
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn rate_limit_allows_a_burst_then_one_line_per_interval() {
-        let log = SlowLog::new(&ServiceConfig::default(), SharedAccess::default());
-        let start = Instant::now();
-        let lines = |now| (0..1000).filter_map(|_| log.allow(now)).collect::<Vec<_>>();
-        assert_eq!(lines(start), [0; MAX_SLOW_LINES_PER_BURST as usize]);
-        assert_eq!(lines(start + SLOW_LINE_INTERVAL), [990]);
-        assert_eq!(lines(start + SLOW_LINE_INTERVAL * 1000).len(), MAX_SLOW_LINES_PER_BURST as usize);
     }
 }

@@ -19,7 +19,7 @@ use raft_core::testing::dice::Dice;
 use super::{Environment, RETENTION};
 use crate::backup::continuous::{ContinuousBackup, Listing};
 use crate::config::time::Time;
-use crate::config::{Location, MomentArgs};
+use crate::config::{Location, RestorePointArgs};
 use crate::simulation::whole_node::ledger::{Ledger, require};
 use crate::simulation::whole_node::target::{SimTarget, true_ms};
 
@@ -224,7 +224,7 @@ fn restore(
     requested: RestoreTo,
     ledger: &Ledger,
 ) -> Result<Option<u64>, String> {
-    let mut args = MomentArgs::default();
+    let mut args = RestorePointArgs::default();
     match requested {
         RestoreTo::Newest => {}
         RestoreTo::Revision(revision) => args.to_revision = Some(revision),

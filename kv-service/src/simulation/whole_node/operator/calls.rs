@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use kv_client::etcd::etcdserverpb::*;
-use kv_client::protocol::NodeReport;
+use kv_client::protocol::NodeStatus;
 use kv_client::{Client, Options};
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -76,12 +76,12 @@ impl Operator<'_> {
         Ok(self.call(machine, "etcdserverpb.KV/Range", request)?.map(|found: RangeResponse| found.count == 1))
     }
 
-    pub(super) fn report(&mut self, machine: usize) -> SimResult<Option<NodeReport>> {
+    pub(super) fn report(&mut self, machine: usize) -> SimResult<Option<NodeStatus>> {
         let address = client_address(machine);
         let connector = self.world.network.connector(NODES);
         self.run_request(async move {
             let client = Client::with_connector([&address], Options::default(), connector).unwrap();
-            client.with_deadline(REQUEST_TIMEOUT).report(&address).await.ok()
+            client.with_deadline(REQUEST_TIMEOUT).status(&address).await.ok()
         })
     }
 

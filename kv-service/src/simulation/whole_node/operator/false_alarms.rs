@@ -14,7 +14,7 @@ use std::time::Duration;
 use super::{Operator, SimResult};
 use crate::backup::Backup;
 use crate::backup::continuous::{ContinuousBackup, Listing};
-use crate::config::{Location, MomentArgs};
+use crate::config::{Location, RestorePointArgs};
 use crate::simulation::whole_node::ledger::require;
 use crate::simulation::whole_node::target::{SimTarget, true_ms};
 
@@ -84,8 +84,8 @@ impl Operator<'_> {
             let problem = match self.report(machine)? {
                 None => "does not respond".to_owned(),
                 Some(report) if !report.problems.is_empty() => format!("reports {:?}", report.problems),
-                Some(report) if report.status.store.lacks_room => "refuses writes".to_owned(),
-                Some(report) if report.status.members.iter().any(|member| member.lost_acknowledged) => {
+                Some(report) if report.store.lacks_room => "refuses writes".to_owned(),
+                Some(report) if report.members.iter().any(|member| member.lost_acknowledged) => {
                     "reports lost entries".to_owned()
                 }
                 Some(_) if !self.is_ready(machine)? => "is not ready".to_owned(),
@@ -110,7 +110,7 @@ impl Operator<'_> {
         if target.bucket().objects.is_empty() {
             return Err("the backup target has no objects for this cluster".to_owned());
         }
-        let backup = self.open(&target).read(&MomentArgs::default(), &|_| {});
+        let backup = self.open(&target).read(&RestorePointArgs::default(), &|_| {});
         let backup = backup.map_err(|error| format!("{error}\n{}", target.names()))?;
         match expected.keys.iter().find(|key| backup.store().get(key.as_bytes()).is_none()) {
             Some(key) => Err(format!("the restored data is missing {key}\n{}", target.names())),

@@ -25,8 +25,8 @@ impl Operator<'_> {
     /// Starts the node without the recovery flags, then stops it. Each flag acts only once, and is then ignored until
     /// the node has started without it.
     fn clear_flags(&mut self, machine: usize) -> SimResult {
-        self.world.nodes[machine].extra.force_new_cluster = false;
-        self.world.nodes[machine].extra.others_are_lost = false;
+        self.world.nodes[machine].config.startup.force_new_cluster = false;
+        self.world.nodes[machine].config.startup.others_are_lost = false;
         self.start(machine);
         self.run_until("the node starts", |this| Ok(this.world.nodes[machine].handle().is_some()))?;
         self.stop(machine);
@@ -45,7 +45,7 @@ impl Operator<'_> {
         let cut = if is_leaderless { cut } else { Vec::new() };
         self.world.network.block(&cut, true);
         self.wait_up_to(3000)?;
-        self.world.nodes[machine].extra.force_new_cluster = true;
+        self.world.nodes[machine].config.startup.force_new_cluster = true;
         self.start(machine);
         self.run_until("startup succeeds or fails", |this| {
             let node = &this.world.nodes[machine];
@@ -85,7 +85,7 @@ impl Operator<'_> {
             }
             self.require_unrecovered(machine);
         }
-        self.world.nodes[machine].extra.force_new_cluster = false;
+        self.world.nodes[machine].config.startup.force_new_cluster = false;
         self.start(machine);
         Ok(())
     }
@@ -98,7 +98,7 @@ impl Operator<'_> {
         let lost = self.members_except(survivor);
         self.expect_refused_recovery(survivor)?;
         self.recovered.extend(self.cluster);
-        self.world.nodes[survivor].extra.others_are_lost = true;
+        self.world.nodes[survivor].config.startup.others_are_lost = true;
         self.start(survivor);
         self.run_until("the node is recovered", |this| Ok(this.world.nodes[survivor].handle().is_some()))?;
         self.members = vec![survivor];
@@ -106,10 +106,10 @@ impl Operator<'_> {
         self.wait_up_to(3000)?;
         lost.iter().for_each(|machine| self.stop(*machine));
         lost.into_iter().take(2).try_for_each(|machine| self.add(machine))?;
-        self.world.nodes[survivor].extra.force_new_cluster = false;
+        self.world.nodes[survivor].config.startup.force_new_cluster = false;
         self.start_with_join_list(survivor, &self.members.clone());
         self.run_until("the node starts", |this| Ok(this.world.nodes[survivor].handle().is_some()))?;
-        self.world.nodes[survivor].extra.force_new_cluster = true;
+        self.world.nodes[survivor].config.startup.force_new_cluster = true;
         self.start(survivor);
         self.wait(3 * RESTART_DELAY)?;
         self.require_unrecovered(survivor);
@@ -183,8 +183,10 @@ impl Operator<'_> {
         let saved_config = self.world.nodes[spare].config.clone();
         self.stop(moved);
         self.clone_disk(moved, spare);
-        self.world.nodes[spare].config.peer_listen = self.world.nodes[moved].config.peer_listen.clone();
-        self.world.nodes[spare].config.peer_address = self.world.nodes[moved].config.peer_address.clone();
+        self.world.nodes[spare].config.network.peer_listen =
+            self.world.nodes[moved].config.network.peer_listen.clone();
+        self.world.nodes[spare].config.network.peer_address =
+            self.world.nodes[moved].config.network.peer_address.clone();
         let address = self.new_address();
         self.bind_address(moved, address);
         self.update_dns();
@@ -195,7 +197,8 @@ impl Operator<'_> {
         self.wait(CLONE_DETECTION_TIME)?;
         self.restart_beside_clones(&[spare])?;
         self.wipe(spare);
-        self.world.nodes[spare].config = saved_config;
+        self.world.nodes[spare].config.name = saved_config.name;
+        self.world.nodes[spare].config.network = saved_config.network;
         self.update_dns();
         Ok(())
     }
@@ -205,7 +208,7 @@ impl Operator<'_> {
         let disk = self.world.nodes[original].copy_disk();
         self.world.nodes[spare].insert_disk(disk);
         self.world.nodes[spare].config.name = self.world.nodes[original].config.name.clone();
-        self.world.nodes[spare].extra.force_new_cluster = false;
+        self.world.nodes[spare].config.startup.force_new_cluster = false;
     }
 
     /// Restarts the members one at a time, and checks that no clone follows a leader meanwhile.

@@ -88,7 +88,10 @@ impl Routine<'_> {
     fn choose_upgrade_trial(&mut self) {
         let world = &mut *self.operator.world;
         self.expected.is_on_trial = world.dice.chance(250);
-        world.nodes.iter_mut().for_each(|node| node.extra.upgrade_trial = self.expected.is_on_trial);
+        world
+            .nodes
+            .iter_mut()
+            .for_each(|node| node.config.membership.upgrade_trial = self.expected.is_on_trial);
     }
 
     fn choose_bucket_latency(&mut self) {
@@ -199,7 +202,7 @@ impl Routine<'_> {
 
     /// Performs a rolling restart without `--upgrade-trial`, which ends any upgrade trial.
     fn upgrade(&mut self) -> SimResult {
-        self.operator.world.nodes.iter_mut().for_each(|node| node.extra.upgrade_trial = false);
+        self.operator.world.nodes.iter_mut().for_each(|node| node.config.membership.upgrade_trial = false);
         for machine in self.shuffled(&self.operator.members.clone()) {
             self.shut_down(&[machine])?;
             self.start(&[machine])?;
@@ -207,7 +210,7 @@ impl Routine<'_> {
         }
         let member = self.operator.any_member();
         self.operator.run_until("the cluster version rises", |this| {
-            Ok(this.report(member)?.is_some_and(|report| report.status.cluster_version == CLUSTER_VERSION))
+            Ok(this.report(member)?.is_some_and(|report| report.cluster_version == CLUSTER_VERSION))
         })?;
         if std::mem::take(&mut self.expected.is_on_trial) {
             self.operator.count("finished trials");
@@ -224,7 +227,7 @@ impl Routine<'_> {
         self.expected.has_parent_without_marks |= self.expected.is_on_trial;
         let member = |machine: &usize| {
             let config = &self.operator.world.nodes[*machine].config;
-            (config.name.clone(), config.peer_address.to_string())
+            (config.name.clone(), config.network.peer_address.to_string())
         };
         let options = RestoreOptions {
             initial_cluster: self.operator.members.iter().map(member).collect(),

@@ -8,10 +8,10 @@ use kv_client::etcd::etcdserverpb::*;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::NodeId;
 
+use super::restores::empty_backup;
 use super::{Operator, SimResult, host_address};
-use crate::INITIAL_CLUSTER_VERSION;
 use crate::membership::restored::{Seed, write_state};
-use crate::node::data_dir::{DataDirectory, FORMAT};
+use crate::node::data_dir::{DataDirectory, FORMAT, FlagMarker};
 use crate::simulation::whole_node::ledger::require;
 use crate::simulation::whole_node::network::NODES;
 use crate::store::Store;
@@ -23,7 +23,7 @@ type Step<O> = fn(&mut O) -> SimResult;
 
 impl Operator<'_> {
     pub(super) fn random_change(&mut self) -> SimResult {
-        let steps: [(&str, Step<Self>); 16] = [
+        let steps: [(&str, Step<Self>); 19] = [
             ("add", Self::grow),
             ("remove", Self::shrink),
             ("move", Self::relocate),
@@ -33,6 +33,9 @@ impl Operator<'_> {
             ("recover", Self::recover),
             ("rehearse", Self::rehearse),
             ("restore", Self::restore),
+            ("restore on each machine", Self::restore_on_each_machine),
+            ("restore beside running members", Self::restore_beside_running_members),
+            ("start old members after a restore", Self::restore_and_start_old_members),
             ("start over", Self::start_over),
             ("forget a flag", Self::leave_recovery_flag_set),
             ("override", Self::override_refusal),
@@ -64,7 +67,7 @@ impl Operator<'_> {
     }
 
     pub(super) fn url_of(&self, machine: usize) -> Vec<String> {
-        vec![format!("http://{}", self.world.nodes[machine].config.peer_address)]
+        vec![format!("http://{}", self.world.nodes[machine].config.network.peer_address)]
     }
 
     /// Releases a stopped machine's IP address. Connections to it are then either refused or silently dropped.
@@ -256,7 +259,7 @@ impl Operator<'_> {
     pub(super) fn force_new_cluster(&mut self, machine: usize) -> SimResult {
         let (_, old) = self.world.nodes[machine].identity();
         for is_forced in [false, true] {
-            self.world.nodes[machine].extra.force_new_cluster = is_forced;
+            self.world.nodes[machine].config.startup.force_new_cluster = is_forced;
             self.start(machine);
             self.run_until("the node starts", |this| Ok(this.world.nodes[machine].handle().is_some()))?;
         }
@@ -280,7 +283,7 @@ impl Operator<'_> {
         lost.iter().filter(|_| are_off).for_each(|machine| self.start(*machine));
         self.await_faults_end()?;
         self.wait(RECOVERY_DETECTION_TIME)?;
-        let address = self.world.nodes[survivor].config.peer_address.to_string();
+        let address = self.world.nodes[survivor].config.network.peer_address.to_string();
         let (running, stopped): (Vec<usize>, Vec<_>) =
             lost.iter().partition(|machine| self.world.nodes[**machine].is_running());
         for machine in running {
@@ -321,7 +324,8 @@ impl Operator<'_> {
         self.begin_faults();
         let (original, spare) = (self.any_member(), self.spare());
         let others = self.members_except(original);
-        let absent = Some(self.world.dice.pick(&others)).filter(|_| self.world.dice.chance(700));
+        let other = self.world.dice.pick(&others);
+        let absent = self.world.dice.chance(700).then_some(other);
         // The clone must not take an address that any node still has on record for the original. That node would
         // mistake the rehearsal for a real recovery of the original.
         let id = self.world.nodes[original].identity().0;
@@ -339,11 +343,11 @@ impl Operator<'_> {
         let (saved_config, disk) =
             (self.world.nodes[spare].config.clone(), self.world.nodes[original].copy_disk());
         absent.into_iter().chain([spare]).for_each(|machine| self.stop(machine));
-        let address =
-            absent.map_or_else(|| saved_config.peer_listen.to_string(), |machine| self.address_of(machine));
+        let address = absent
+            .map_or_else(|| saved_config.network.peer_listen.to_string(), |machine| self.address_of(machine));
         self.bind_address(spare, address);
         self.world.nodes[spare].config.name = self.world.nodes[original].config.name.clone();
-        self.world.nodes[spare].config.join = self.world.nodes[original].config.join.clone();
+        self.world.nodes[spare].config.network.join = self.world.nodes[original].config.network.join.clone();
         self.world.nodes[spare].insert_disk(disk);
         self.set_partitioned(spare, true);
         self.force_new_cluster(spare)?;
@@ -354,7 +358,8 @@ impl Operator<'_> {
         }
         self.wait(Duration::from_secs(3))?;
         self.wipe(spare);
-        self.world.nodes[spare].config = saved_config;
+        self.world.nodes[spare].config.name = saved_config.name;
+        self.world.nodes[spare].config.network = saved_config.network;
         absent.into_iter().for_each(|machine| self.start(machine));
         Ok(())
     }
@@ -366,26 +371,26 @@ impl Operator<'_> {
         if self.world.dice.chance(500) {
             let forgotten = self.any_member();
             self.members = self.members_except(forgotten);
+            self.recovered.extend(self.cluster);
         }
-        let mut store = Store::new();
-        store.continue_in_new_cluster(INITIAL_CLUSTER_VERSION, 0);
-        self.restore_members(&store)
+        self.restore_members(&empty_backup())
     }
 
     /// Starts all members as a new cluster with this state.
     pub(super) fn restore_members(&mut self, store: &Store) -> SimResult {
         let members = self.members.clone();
-        let address = |machine: &usize| self.world.nodes[*machine].config.peer_address.to_string();
+        let address = |machine: &usize| self.world.nodes[*machine].config.network.peer_address.to_string();
         let join: Vec<_> = members.iter().map(address).collect();
         members.iter().for_each(|machine| self.wipe(*machine));
         for &machine in &members {
             let node = &self.world.nodes[machine];
             let directory = DataDirectory::lock_on(node.fs.clone(), &node.config.dir).unwrap();
             write_state(&directory, &node.config.log, store.stats().applied_index, store.freeze()).unwrap();
-            let peer_address = node.config.peer_address.to_string();
+            let peer_address = node.config.network.peer_address.to_string();
             Seed { digest: "file".to_owned(), token: None, peer_address, join: join.clone() }
                 .write(&directory)
                 .unwrap();
+            directory.set_marker(FlagMarker::RestorePending, true).unwrap();
             directory.add_format(FORMAT).unwrap();
             drop(directory);
             self.start_with_join_list(machine, &members);
@@ -406,7 +411,7 @@ impl Operator<'_> {
                 self.wait(Duration::from_secs(3))?;
                 self.wipe(last);
             }
-            self.world.nodes[machine].extra.cluster_token.clone_from(&token);
+            self.world.nodes[machine].config.membership.token.clone_from(&token);
             self.start_with_join_list(machine, &members);
         }
         self.begin_faults();

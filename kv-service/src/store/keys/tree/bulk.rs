@@ -106,6 +106,7 @@ impl<T: Keyed> Node<T> {
                     child.len -= inside.len();
                     if child.len > 0 && !inside.is_empty() {
                         child.node.remove_ranks(inside);
+                        child.bytes = child.node.bytes();
                     }
                 }
                 children.prune();
@@ -131,6 +132,7 @@ impl<T: Keyed> Node<T> {
                     let count = next.map_or(keys.len(), |next| keys.partition_point(|key| *key < next.key()));
                     children[at].node.remove_sorted(&keys[..count], removed);
                     children[at].len -= removed.len() - before;
+                    children[at].bytes = children[at].node.bytes();
                     keys = &keys[count..];
                 }
                 children.prune();

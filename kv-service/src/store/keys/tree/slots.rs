@@ -17,6 +17,11 @@ pub(super) const WIDTH: usize = 32;
 /// An item of a node.
 pub(in crate::store::keys) trait Keyed: Clone {
     fn key(&self) -> &[u8];
+
+    /// The size that the tree sums over ranges.
+    fn bytes(&self) -> u64 {
+        0
+    }
 }
 
 /// Items sorted by key. Mutating an item must not change its key.
@@ -26,7 +31,7 @@ pub(in crate::store::keys) trait Keyed: Clone {
 #[derive(Clone, Debug)]
 #[repr(C)]
 pub(super) struct Slots<T> {
-    prefix: SmallVec<[u8; 32]>,
+    prefix: SmallVec<u8, 32>,
     heads: [u32; WIDTH],
     items: ArrayVec<T, WIDTH>,
 }
@@ -118,7 +123,7 @@ impl<T: Keyed> Slots<T> {
         prefetch::load(self.items.iter().map(|item| item.key().first().copied().unwrap_or(0).into()));
         let [first, last] = [self.items.first(), self.items.last()].map(|item| item.map_or(&[][..], T::key));
         let prefix_len = first.iter().zip(last).take_while(|(first, last)| first == last).count();
-        self.prefix = SmallVec::from_slice(&first[..prefix_len]);
+        self.prefix = SmallVec::from(&first[..prefix_len]);
         self.heads = [u32::MAX; WIDTH];
         for (slot, item) in self.heads.iter_mut().zip(&self.items) {
             *slot = head(&item.key()[prefix_len..]);

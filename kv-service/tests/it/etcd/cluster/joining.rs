@@ -1,5 +1,7 @@
 //! Tests members that join and restart using etcd's procedure.
 
+use std::net::SocketAddrV4;
+
 use futures_util::future::try_join_all;
 use kv_client::etcd::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberPromoteRequest, MemberPromoteResponse,
@@ -79,6 +81,20 @@ async fn a_learner_is_added_before_it_starts_and_promoted_only_in_sync() {
     let promoted = eventually("the promotion", async || promote(&grpc, id).await.ok()).await;
     assert!(promoted.members.contains(&Member { is_learner: false, ..started }));
     assert_eq!(promote(&grpc, id).await, Err(grpc_error(9, "etcdserver: can only promote a learner member")));
+}
+
+#[tokio::test]
+async fn a_member_joins_although_its_peer_url_was_spelled_in_another_way() {
+    let (mut cluster, grpc) = start_first_of(2, &["--max-learners", "2"]).await;
+    let new = &mut cluster.nodes[1];
+    let socket: SocketAddrV4 = new.peer.parse().unwrap();
+    // The resolver reads a single number as an IPv4 address, so the test needs no host name.
+    let spelled = |port| url(&format!("{}:{port}", socket.ip().to_bits()));
+    add(&grpc, spelled(1), true).await.unwrap();
+    let added = add(&grpc, spelled(socket.port()), true).await.unwrap();
+    new.start_with(&["--join-existing"]);
+    new.wait_for_value("early", b"1").await;
+    assert_eq!(id_of(new).await, added.id);
 }
 
 #[tokio::test]

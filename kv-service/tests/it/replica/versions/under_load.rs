@@ -1,5 +1,6 @@
 //! Upgrades a cluster while commands arrive and its members are slow in various ways.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -17,6 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster::{WAIT_TIMEOUT, eventually};
 use crate::replica::TestSite;
+use crate::replica::builder;
 
 /// Version 1 can express only the command 1.
 const NEW_COMMAND: u64 = 2;
@@ -82,7 +84,7 @@ async fn start(site: &TestSite, at: usize, state: Sum, adjust: impl FnOnce(&mut 
     extra.timeout = WAIT_TIMEOUT;
     extra.log.segment_bytes = 1 << 20;
     adjust(&mut extra);
-    Replica::start_with_extra(options, extra, Simple(state)).await.expect("the replica starts")
+    builder(options, extra).start(state).await.expect("the replica starts")
 }
 
 /// Returns two replicas, of which the first leads, and a third that holds the cluster at version 1.
@@ -182,7 +184,9 @@ async fn an_upgrade_finishes_although_a_member_keeps_lagging_by_seconds() {
         }
     };
     let upgrade = async {
-        let _third = release(&site, holder).await;
+        let third = release(&site, holder).await;
+        // A new command waits for the upgrade only once the leader has reconnected to every member.
+        third.is_leader().await.unwrap();
         assert_eq!(replicas[0].execute(&NEW_COMMAND).await, Ok(()));
     };
     tokio::select! {
@@ -307,8 +311,5 @@ async fn a_call_timeout_ends_the_wait_for_a_slow_digest() {
     let replicas = join_all(states.map(|(at, state)| start(&site, at, state, |_| {}))).await;
     replicas[0].execute(&1).await.unwrap();
     let compared = with_call_timeout(Duration::from_millis(500), replicas[0].compared()).await;
-    assert!(
-        matches!(compared, Err(CompareError::Incomplete(_) | CompareError::Unavailable(_))),
-        "{compared:?}"
-    );
+    assert_matches!(compared, Err(CompareError::Incomplete(_) | CompareError::Unavailable(_)));
 }

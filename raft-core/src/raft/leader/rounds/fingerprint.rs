@@ -22,7 +22,8 @@ impl Reader {
 
 impl ReadRounds {
     pub(in crate::raft) fn mix(&self, mixer: &mut Mixer<'_>, time: TimeContext) {
-        let Self { parked, waiting, round, broadcast_round: broadcast, overlap_at, confirmed } = self;
+        let Self { parked, waiting, round, broadcast_round: broadcast, is_partial, overlap_at, confirmed } =
+            self;
         mixer.list(parked, |mixer, reader| reader.mix(mixer));
         mixer.list(waiting, |mixer, read| {
             let WaitingRead { reader, round, index } = read;
@@ -33,6 +34,7 @@ impl ReadRounds {
         mixer.add(*round);
         mixer.add(*broadcast);
         mixer.flag(confirmed < broadcast && time.is_past(*overlap_at));
+        mixer.flag(confirmed < broadcast && *is_partial);
         mixer.add(*confirmed);
     }
 }

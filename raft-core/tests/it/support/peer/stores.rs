@@ -1,5 +1,7 @@
 //! The disk and the snapshots of a [`Peer`].
 
+use std::assert_matches;
+
 use raft_core::snapshot::SnapshotOffer;
 use raft_core::storage::{ReadRequest, Recovered, Write};
 use raft_core::transport::TransferId;
@@ -115,7 +117,7 @@ impl Peer {
             _ => None,
         });
         let responses: Vec<_> = responses.collect();
-        assert!(matches!(responses[..], [(to, _)] if to == transfer), "expected one response: {responses:?}");
+        assert_matches!(responses[..], [(to, _)] if to == transfer, "expected one response: {responses:?}");
         responses[0].1
     }
 

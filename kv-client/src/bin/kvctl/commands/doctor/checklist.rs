@@ -18,7 +18,7 @@ pub(super) async fn notes(client: &Client, global: &Global, nodes: &[StatusResul
     // Without a leader, this request would only time out.
     if find_leader(nodes).is_some() && client.access().await.is_ok_and(|access| !access.enabled) {
         notes.push(
-            "authentication is off, so every client has full access. See production.md#enable-authentication"
+            "authentication is off, so every client has full access. See security.md#authentication-and-rbac"
                 .to_owned(),
         );
     }
@@ -34,9 +34,10 @@ pub(super) async fn notes(client: &Client, global: &Global, nodes: &[StatusResul
 fn plaintext_urls(global: &Global, nodes: &[StatusResult]) -> BTreeSet<String> {
     let uses_tls = global.tls.tls_ca.is_some() || global.tls.servers.is_some();
     let mut urls = BTreeSet::new();
-    for node in nodes.iter().filter(|node| node.status.is_ok()) {
-        urls.extend(node.plaintext_urls.iter().cloned());
-        // kvctl's own connection covers older nodes, and listeners that are not advertised.
+    for node in nodes {
+        let Ok(status) = &node.status else { continue };
+        urls.extend(status.plaintext_urls.iter().cloned());
+        // kvctl's own connection covers listeners that are not advertised.
         if !uses_tls && node.reachability == Reachability::Direct && !node.address.starts_with(UNIX_PREFIX) {
             urls.insert(format!("http://{}", node.address));
         }

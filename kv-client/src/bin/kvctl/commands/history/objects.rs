@@ -2,8 +2,8 @@
 
 use std::collections::HashSet;
 
-use kv_client::browsing::{Revision, VALUE_PATH, Version};
-use kv_client::undo::kubernetes::{Metadata, is_object};
+use kv_client::internal::browsing::{Revision, VALUE_PATH, Version};
+use kv_client::internal::undo::kubernetes::{Metadata, is_object};
 
 use crate::browsing::{Reader, encode_key};
 

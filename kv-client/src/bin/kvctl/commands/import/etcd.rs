@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use futures_util::future::join_all;
 use kv_client::command::{Delete, Keys, Operation, Put, RangeQuery, Transaction};
@@ -153,16 +153,19 @@ async fn start<'a>(client: &'a Client, global: &Global, args: EtcdArgs) -> Resul
 async fn check_protection(source: &mut Source, client: &Client, global: &Global) -> Result<()> {
     let has_auth = source.has_auth().await;
     let loses_mutual_tls = source.uses_certificate() && global.tls.tls_cert.is_none();
-    if has_auth || loses_mutual_tls {
-        ensure!(
-            client.access().await?.enabled,
-            "cannot import: etcd requires {}, but the new cluster would let anyone read the keys. First create the \
-             users there, and run {}",
-            if has_auth { "a login" } else { "a client certificate" },
-            global.subcommand("auth enable")
-        );
+    if !(has_auth || loses_mutual_tls) || client.access().await?.enabled {
+        return Ok(());
     }
-    Ok(())
+    ensure!(
+        !has_auth,
+        "cannot import: etcd requires a login, but the new cluster would let anyone read the keys. First create the \
+         users there, and run {}",
+        global.subcommand("auth enable")
+    );
+    bail!(
+        "cannot import: etcd requires a client certificate, but the new cluster would let anyone read the keys. First \
+         make it require one too, and pass --tls-cert"
+    )
 }
 
 /// Checks that the new cluster has the same data as etcd. `copied` is the last etcd revision that the import

@@ -6,8 +6,8 @@ use std::fmt;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
 use anyhow::{Context, Result, ensure};
-use kv_client::browsing::Binary;
-use kv_client::input::text::{Decoder, MARK};
+use kv_client::internal::browsing::Binary;
+use kv_client::internal::input::text::Decoder;
 use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
@@ -25,6 +25,7 @@ pub(super) fn stream_pairs(input: impl Read + Send + 'static) -> Receiver<Result
             input: BufReader::new(input),
             decoder: Decoder::default(),
             decoded: Cursor::default(),
+            at_eof: false,
         };
         if let Err(error) = read_responses(text, &sender) {
             _ = sender.blocking_send(Err(error));
@@ -72,33 +73,20 @@ fn read_responses(text: impl Read, sender: &Sender<Result<Pair>>) -> Result<()> 
 struct Utf8Reader<R> {
     input: R,
     decoder: Decoder,
-    decoded: Cursor<Vec<u8>>,
-}
-
-impl<R: BufRead> Utf8Reader<R> {
-    /// Decodes the next chunk. An empty result means end of input.
-    fn next_chunk(&mut self) -> io::Result<Vec<u8>> {
-        let mut text = Vec::new();
-        loop {
-            let chunk = self.input.fill_buf()?;
-            self.decoder.push(chunk, &mut text)?;
-            let length = chunk.len();
-            self.input.consume(length);
-            while let Some(at) = text.windows(MARK.len()).position(|bytes| bytes == MARK) {
-                text.drain(at..at + MARK.len());
-            }
-            let ends_within_mark = (1..MARK.len()).any(|end| text.ends_with(&MARK[..end]));
-            if length == 0 || !(text.is_empty() || ends_within_mark) {
-                return Ok(text);
-            }
-        }
-    }
+    decoded: Cursor<String>,
+    at_eof: bool,
 }
 
 impl<R: BufRead> Read for Utf8Reader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.decoded.fill_buf()?.is_empty() {
-            self.decoded = Cursor::new(self.next_chunk()?);
+        while self.decoded.fill_buf()?.is_empty() && !self.at_eof {
+            let chunk = self.input.fill_buf()?;
+            let length = chunk.len();
+            self.at_eof = length == 0;
+            let mut text = String::new();
+            self.decoder.push(chunk, &mut text)?;
+            self.input.consume(length);
+            self.decoded = Cursor::new(text.replace('\u{feff}', ""));
         }
         self.decoded.read(buffer)
     }

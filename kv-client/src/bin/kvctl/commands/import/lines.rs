@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use kv_client::input::text::checked;
+use kv_client::internal::input::text::checked;
 use tokio::io::{AsyncRead, BufReader};
 
 use super::Pair;

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::env;
 
 use anyhow::{Context, Result, ensure};
-use kv_client::system_memory::{available, is_on_tmpfs};
+use kv_client::internal::system_memory::{available, is_on_tmpfs};
 
 use super::Pair;
 use crate::backing::Backing;

@@ -1,13 +1,14 @@
 //! `kvctl member add` and `replace`: verify a node's identity, add it to the cluster, and wait for it to catch up.
 
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::Args;
-use kv_client::escape::{printable, shell_operand, shell_word};
-use kv_client::input::arguments::trim;
-use kv_client::protocol::{MemberChange, MemberRole, MemberStatus, NodeStatus, WishedMember, WishedRole};
+use kv_client::internal::escape::{printable, shell_operand, shell_word};
+use kv_client::internal::input::arguments::trim;
+use kv_client::protocol::{
+    HelloRefusal, MemberChange, MemberRole, MemberStatus, NodeStatus, WishedMember, WishedRole,
+};
 use kv_client::{Client, NodeError, Problem};
 
 use super::{Force, Roster, WaitArgs, apply_changes, is_leaving, parse_id, print_outcome, wait};
@@ -18,14 +19,15 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Args)]
 pub(crate) struct AddArgs {
-    /// Node name, as set by its --name option
+    /// Node name, as set by its --name option. With the file from kvd init, this is the machine's address
     name: String,
-    /// Address at which other members reach the node
-    #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
-    peer: String,
-    /// Address at which clients reach the node; kvctl uses it to look up the node's ID
-    #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
-    client: String,
+    /// Address at which other members reach the node [default: NAME, with the leader's peer port]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_address, requires = "client")]
+    peer: Option<String>,
+    /// Address at which clients reach the node; kvctl uses it to look up the node's ID [default: NAME, with the
+    /// leader's client port]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_address, requires = "peer")]
+    client: Option<String>,
     /// Node ID; needed only if the node is not running yet
     #[arg(long)]
     id: Option<String>,
@@ -46,6 +48,9 @@ pub(crate) struct ReplaceArgs {
     /// Name or ID of the member to replace
     #[arg(value_name = "NAME|ID")]
     old: String,
+    /// Address of a new machine that runs the file from kvd init. Sets --name, --peer and --client
+    #[arg(conflicts_with_all = ["name", "peer", "client"])]
+    machine: Option<String>,
     /// Name of the new node [default: the old name]
     #[arg(long)]
     name: Option<String>,
@@ -64,8 +69,14 @@ pub(crate) struct ReplaceArgs {
     patience: WaitArgs,
 }
 
-fn parse_address(text: &str) -> Result<String, Infallible> {
+fn parse_address(text: &str) -> Result<String, !> {
     Ok(trim(text).to_owned())
+}
+
+/// Combines `host` with the port of `address`.
+fn with_host(address: &str, host: &str) -> String {
+    let (_, port) = address.rsplit_once(':').unwrap_or_default();
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 /// The reason why a node cannot be added.
@@ -120,9 +131,9 @@ pub(crate) async fn add(client: &Client, global: &Global, args: AddArgs) -> Resu
         _ => WishedRole::Promotable,
     };
     let new_node = NewNode {
+        peer: args.peer.unwrap_or_else(|| with_host(&roster.leader.peer_address, &args.name)),
+        client: args.client.unwrap_or_else(|| with_host(&roster.leader.client_address, &args.name)),
         name: args.name,
-        peer: args.peer,
-        client: args.client,
         id: args.id,
         must_respond: args.voter && !args.force.on,
         has_old_address: false,
@@ -162,8 +173,13 @@ fn matches_request(member: &MemberStatus, requested: &WishedMember) -> bool {
         && member.client_address == requested.client_address
 }
 
-pub(crate) async fn replace(client: &Client, global: &Global, args: ReplaceArgs) -> Result<()> {
+pub(crate) async fn replace(client: &Client, global: &Global, mut args: ReplaceArgs) -> Result<()> {
     let roster = Roster::fetch(client, global).await?;
+    if let Some(machine) = args.machine.take() {
+        args.peer = Some(with_host(&roster.leader.peer_address, &machine));
+        args.client = Some(with_host(&roster.leader.client_address, &machine));
+        args.name = Some(machine);
+    }
     let limit = args.patience.limit;
     let Replacement { name, id, role, index } = replace_member(client, global, &roster, args).await?;
     match role {
@@ -304,7 +320,7 @@ impl NewNode {
         roster: &Roster,
         role: WishedRole,
     ) -> Result<WishedMember> {
-        let (id, newest_version) = match (self.fetch_status(client, global).await, &self.id) {
+        let (id, newest_version) = match (self.fetch_status(client, global, roster).await, &self.id) {
             (Ok(status), _) => {
                 self.check(&status, roster)?;
                 (parse_id(&status.node_id)?, status.newest_version)
@@ -342,14 +358,17 @@ impl NewNode {
     /// Fetches the node's status. The node may still be starting, so failed connections are retried for
     /// [`STARTUP_TIMEOUT`]. A very short or long `--timeout` shortens or extends that period. With `--id`, the node
     /// need not be running, so there is no retry.
-    async fn fetch_status(&self, client: &Client, global: &Global) -> Result<NodeStatus, NodeError> {
-        let mut client = client.clone();
-        if client.withholds_password_from(&self.client) {
-            // A new node has no users yet, so it reports its status without a login.
-            let mut anonymous = global.clone();
-            anonymous.login.credentials = None;
-            client = crate::clients::connect(&anonymous, false).unwrap_or(client);
-        }
+    async fn fetch_status(
+        &self,
+        client: &Client,
+        global: &Global,
+        roster: &Roster,
+    ) -> Result<NodeStatus, NodeError> {
+        let mut without_login = global.clone();
+        without_login.login.credentials = None;
+        let anonymous = &crate::clients::connect(&without_login, false).unwrap_or_else(|_| client.clone());
+        // A new node has no users yet, so it reports its status without a login.
+        let client = if client.withholds_password_from(&self.client) { anonymous } else { client };
         let deadline = Instant::now() + STARTUP_TIMEOUT.max(global.grace()).min(global.timeout);
         loop {
             match client.status(&self.client).await {
@@ -357,6 +376,19 @@ impl NewNode {
                     if self.id.is_none() && Instant::now() < deadline =>
                 {
                     tokio::time::sleep(STARTUP_TIMEOUT / 20).await;
+                }
+                // A new node with an initial root password reveals only its name and id until it is a member.
+                Err(NodeError { problem: Problem::HelloRefused(HelloRefusal::NotReady { .. }), .. }) => {
+                    let welcome = anonymous.identify(&self.client).await?;
+                    return Ok(NodeStatus {
+                        cluster_id: welcome.cluster_id.map(|id| format!("{id:032x}")),
+                        node_id: format!("{:016x}", welcome.node_id),
+                        name: welcome.name,
+                        newest_version: roster.leader.cluster_version,
+                        peer_address: self.peer.clone(),
+                        client_address: self.client.clone(),
+                        ..NodeStatus::default()
+                    });
                 }
                 result => return result,
             }

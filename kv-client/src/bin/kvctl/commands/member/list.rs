@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use anyhow::Result;
 use kv_client::Client;
-use kv_client::escape::printable;
+use kv_client::internal::escape::printable;
 use kv_client::protocol::{MemberStatus, NodeStatus};
 use serde_json::{Value, json};
 

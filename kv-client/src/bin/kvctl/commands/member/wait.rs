@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use indicatif::ProgressBar;
 use kv_client::Client;
-use kv_client::escape::printable;
+use kv_client::internal::escape::printable;
 use kv_client::protocol::{MemberRole, MemberStatus, NodeStatus};
 use tokio::time::{Instant, sleep};
 

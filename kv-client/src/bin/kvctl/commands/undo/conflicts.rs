@@ -11,7 +11,7 @@ use std::collections::btree_map::{BTreeMap, Entry};
 
 use bytes::Bytes;
 use kv_client::command::{Comparison, Operation, RangeQuery, Target, Transaction};
-use kv_client::undo::{Action, Step, is_lock};
+use kv_client::internal::undo::{Action, Step, is_lock};
 use kv_client::{Cause, Client, Error, Rejection, Watch};
 
 use super::history::compacted_before;

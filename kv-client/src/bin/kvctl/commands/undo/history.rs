@@ -5,9 +5,9 @@ use std::collections::HashSet;
 
 use futures_util::stream::{self, LocalBoxStream, StreamExt, TryStreamExt, try_unfold};
 use kv_client::command::RangeQuery;
+use kv_client::internal::undo::kubernetes::{Namespace, Timeline, step_between};
+use kv_client::internal::undo::{LaterWrites, Lifetime, Plan, Step};
 use kv_client::protocol::Refusal;
-use kv_client::undo::kubernetes::{Namespace, Timeline, step_between};
-use kv_client::undo::{LaterWrites, Lifetime, Plan, Step};
 use kv_client::{Cause, Client, Error, Problem, Record, Rejection, Scan};
 
 use super::conflicts::LeaseCache;

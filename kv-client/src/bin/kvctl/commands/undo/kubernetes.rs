@@ -1,7 +1,7 @@
 //! The rules and warnings for Kubernetes objects that all forms of undo share.
 
 use kv_client::command::RangeQuery;
-use kv_client::undo::kubernetes::{is_object, is_terminating};
+use kv_client::internal::undo::kubernetes::{is_object, is_terminating};
 
 use super::Undo;
 use super::objects::Object;

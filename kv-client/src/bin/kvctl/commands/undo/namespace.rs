@@ -13,8 +13,8 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use kv_client::command::{Comparison, Target};
-use kv_client::undo::kubernetes::{Metadata, Namespace, is_encrypted};
-use kv_client::undo::{Action, Step};
+use kv_client::internal::undo::kubernetes::{Metadata, Namespace, is_encrypted};
+use kv_client::internal::undo::{Action, Step};
 use tokio::time::sleep;
 
 use super::conflicts::LeaseCache;

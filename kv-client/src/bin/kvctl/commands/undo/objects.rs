@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hasher};
 
 use bytes::Bytes;
-use kv_client::undo::kubernetes::{Metadata, Owner};
-use kv_client::undo::{Action, Step};
+use kv_client::internal::undo::kubernetes::{Metadata, Owner};
+use kv_client::internal::undo::{Action, Step};
 
 pub(super) struct Object {
     pub(super) key: Bytes,

@@ -14,8 +14,8 @@ use std::rc::Rc;
 use std::{fmt, io};
 
 use anyhow::{Context, Result};
-use kv_client::escape::printable;
-use kv_client::undo::{Action, Plan, Step};
+use kv_client::internal::escape::printable;
+use kv_client::internal::undo::{Action, Plan, Step};
 use serde::{Deserialize, Serialize};
 
 use super::Undo;

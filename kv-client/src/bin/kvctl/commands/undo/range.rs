@@ -7,9 +7,9 @@ use anyhow::Result;
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use kv_client::command::{KeyMeta, RangeQuery};
-use kv_client::escape::shell_bytes;
-use kv_client::undo::kubernetes::{is_encrypted, is_terminating};
-use kv_client::undo::{Action, Plan, Step, is_lock};
+use kv_client::internal::escape::shell_bytes;
+use kv_client::internal::undo::kubernetes::{is_encrypted, is_terminating};
+use kv_client::internal::undo::{Action, Plan, Step, is_lock};
 
 use super::conflicts::{LaterDeletes, LeaseCache};
 use super::history::Cursor;

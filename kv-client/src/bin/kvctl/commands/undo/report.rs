@@ -3,7 +3,7 @@
 use std::io::{self, BufWriter, Stdout, Write};
 
 use anyhow::{Error, anyhow};
-use kv_client::undo::{Action, Plan};
+use kv_client::internal::undo::{Action, Plan};
 use serde::Serialize;
 
 use super::Undo;

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, value_parser};
 use kv_client::command::{RangeQuery, prefix_end};
-use kv_client::escape::shell_bytes;
-use kv_client::undo::Plan;
-use kv_client::undo::kubernetes::Namespace;
+use kv_client::internal::escape::shell_bytes;
+use kv_client::internal::undo::Plan;
+use kv_client::internal::undo::kubernetes::Namespace;
 
 use crate::exit::Usage;
 use crate::invocation::option;
@@ -90,7 +90,7 @@ pub(super) struct Request {
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Selection {
+pub(crate) enum Selection {
     Key(Vec<u8>),
     Prefix(Vec<u8>),
     Namespace(Namespace),
@@ -177,7 +177,7 @@ fn key_prefix(etcd_prefix: &str) -> Vec<u8> {
 
 impl Selection {
     /// A range that contains all selected keys.
-    pub(super) fn range(&self) -> RangeQuery {
+    pub(crate) fn range(&self) -> RangeQuery {
         let (start, end) = match self {
             Self::Key(key) => (key, [&key[..], &[0]].concat()),
             Self::Prefix(prefix) | Self::Namespace(Namespace { prefix, .. }) => (prefix, prefix_end(prefix)),

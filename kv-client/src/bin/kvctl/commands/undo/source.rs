@@ -2,9 +2,9 @@
 
 use anyhow::{Error, Result, bail};
 use futures_util::stream::{self, LocalBoxStream, StreamExt};
-use kv_client::escape::printable;
-use kv_client::undo::kubernetes::Namespace;
-use kv_client::undo::{Lifetime, Plan, Step};
+use kv_client::internal::escape::printable;
+use kv_client::internal::undo::kubernetes::Namespace;
+use kv_client::internal::undo::{Lifetime, Plan, Step};
 
 use super::plan_file::PlanFile;
 use super::request::{AsOf, Request, RestorePoint};

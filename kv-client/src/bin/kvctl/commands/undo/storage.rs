@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::{env, fmt, io};
 
 use anyhow::{Result, bail};
-use kv_client::system_memory::{Cgroup, is_on_tmpfs};
+use kv_client::internal::system_memory::{Cgroup, is_on_tmpfs};
 use tempfile::TempPath;
 
 use super::Undo;

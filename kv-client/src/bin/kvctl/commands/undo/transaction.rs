@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use kv_client::command::{
     Comparison, KEPT_RESULT_BYTES, MAX_VALUE_BYTES, Operation, OperationResult, Put, Target, Transaction,
 };
-use kv_client::undo::{Action, Step};
+use kv_client::internal::undo::{Action, Step};
 use kv_client::{Client, Error, Rejection};
 
 /// The maximum batch size. The cluster caches a transaction's results in the client's session, so that a retry can

@@ -132,7 +132,10 @@ impl EnvVars {
             "*" => "*,0.0.0.0/0,::/0",
             host => host.strip_suffix(&port).unwrap_or(host).trim_matches(['[', ']']),
         });
-        Matcher::builder().https(value("HTTPS_PROXY")).no(excluded.collect::<Vec<_>>().join(",")).build()
+        Matcher::builder()
+            .https(value("HTTPS_PROXY"))
+            .no(excluded.collect::<Vec<_>>().join(","))
+            .build_lossy()
     }
 
     pub(super) fn warnings(&self) -> Vec<String> {
@@ -172,7 +175,7 @@ impl EnvVars {
             Some((name, url)) => {
                 let proxy = Matcher::builder()
                     .https(url.as_str())
-                    .build()
+                    .build_lossy()
                     .intercept(&Uri::from_static("https://host"));
                 if proxy.is_none_or(|proxy| proxy.uri().scheme_str() != Some("http")) {
                     ignore(name, "expected http://HOST:PORT");
@@ -199,6 +202,8 @@ fn validate(variable: &str, value: &str) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn variables(text: &str) -> EnvVars {
@@ -231,10 +236,7 @@ mod tests {
         ] {
             let name = ignored.split('=').next().unwrap();
             let warnings = variables(ignored).warnings();
-            assert!(
-                matches!(&warnings[..], [text] if text.contains(name) && !text.contains("secret")),
-                "{warnings:?}"
-            );
+            assert_matches!(&warnings[..], [text] if text.contains(name) && !text.contains("secret"), "{warnings:?}");
         }
     }
 

@@ -3,8 +3,8 @@
 //! Connections are not pooled, because a node sends only one request every few seconds.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
@@ -20,6 +20,7 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
     HttpService,
 };
+use parking_lot::Mutex;
 use raft_net::connector::{BoxStream, Connector, TcpConnector};
 use raft_net::tls::{Servers, Tls, TlsConnector, TlsOptions};
 use tokio::time::timeout;
@@ -61,7 +62,7 @@ impl Http {
             let mut options = TlsOptions::default();
             options.servers = Servers::Host;
             options.authority = ca_file;
-            match Tls::load_with(options.clone()) {
+            match Tls::load(options.clone()) {
                 Err(error) if options.authority.is_some() => {
                     tracing::warn!("the backup ignores the environment variable AWS_CA_BUNDLE: {error}");
                 }
@@ -79,7 +80,7 @@ impl Http {
 
     /// Returns and clears the HTTP Date header of the last response.
     pub(super) fn take_date(&self) -> Option<SystemTime> {
-        self.0.date.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.0.date.lock().take()
     }
 
     /// Tries the proxy first, then falls back to a direct connection. `HTTPS_PROXY` is often set for other programs,
@@ -165,7 +166,7 @@ impl HttpService for Http {
             response.map_err(|error| HttpError::new(HttpErrorKind::Timeout, error))?.map_err(interrupted)?;
         let date =
             response.headers().get(DATE).and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
-        *self.0.date.lock().unwrap_or_else(PoisonError::into_inner) = date;
+        *self.0.date.lock() = date;
         if !response.status().is_success() {
             return Ok(redact_error(response, &secrets).await);
         }

@@ -1,6 +1,7 @@
 //! Chooses the connections that must release memory. [`decide`] is a pure function of one [`Round`] of samples.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use crate::limits::{GUARANTEED_CONNECTION_BYTES, MAX_SMALL_CONNECTION_BYTES};
 
@@ -17,6 +18,8 @@ pub(super) struct Round {
 /// What one connection did during the interval.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Sample {
+    /// The id of the connection's user. All connections without a login have the same one.
+    pub(super) user: u64,
     /// The bytes of unread responses and incomplete requests: the lower of the values at the interval's start and end.
     pub(super) waiting_bytes: usize,
     /// The bytes that the client sent and read.
@@ -59,16 +62,15 @@ pub(super) fn decide(round: &Round) -> Vec<(usize, Action)> {
     let mut stalled = Vec::new();
     let mut open = Vec::new();
     for (index, sample) in round.connections.iter().enumerate() {
-        let Sample { waiting_bytes, transferred_bytes, open_bytes, refusals, was_spared } = *sample;
+        let Sample { user, waiting_bytes, transferred_bytes, open_bytes, refusals, was_spared } = *sample;
         let bytes = waiting_bytes.saturating_sub(transferred_bytes);
-        stalled.push(Candidate { index, bytes, shortfall: refusals.smallest(), was_spared });
-        open.push(Candidate { index, bytes: open_bytes, shortfall: refusals.open, was_spared });
+        stalled.push(Candidate { index, user, bytes, shortfall: refusals.smallest(), was_spared });
+        open.push(Candidate { index, user, bytes: open_bytes, shortfall: refusals.open, was_spared: false });
     }
 
     let mut actions = Vec::new();
     for victim in victims(stalled, round.other_refusals.smallest(), GUARANTEED_CONNECTION_BYTES, target) {
         actions.push((victim.index, Action::Release(victim.bytes)));
-        open[victim.index].was_spared = false;
     }
     // `EndOwnStreams` must follow `Release`. Otherwise a victim would have no streams left to end when it handles
     // `Release`, so the whole connection would be closed.
@@ -89,29 +91,55 @@ pub(super) fn decide(round: &Round) -> Vec<(usize, Action)> {
 /// A connection's use of one kind of memory: stalled bytes, or open streams.
 struct Candidate {
     index: usize,
+    user: u64,
     bytes: usize,
     shortfall: Option<usize>,
     was_spared: bool,
 }
 
-/// Picks the largest candidates, until they are expected to release `target` bytes.
+/// The candidates of one user.
+#[derive(Default)]
+struct Total {
+    bytes: usize,
+    releasable: usize,
+}
+
+/// Picks the largest candidates of the user who holds the most, until they are expected to release `target` bytes.
 fn victims(
     mut candidates: Vec<Candidate>,
     other_shortfall: Option<usize>,
     tolerated_bytes: usize,
     target: usize,
 ) -> Vec<Candidate> {
-    let shortfalls = candidates.iter().filter_map(|candidate| candidate.shortfall);
-    let Some(shortfall) = shortfalls.chain(other_shortfall).min() else { return Vec::new() };
-
-    // A victim must hold more than twice as much as the smallest refused connection. A refused connection that has
-    // since closed is treated as holding 0 bytes.
-    let refused = candidates.iter().filter(|candidate| candidate.shortfall.is_some());
-    let smallest_refused = match other_shortfall {
-        Some(_) => 0,
-        None => refused.map(|candidate| candidate.bytes).min().unwrap_or(0),
+    // A spared connection will probably be spared again, so it must not shield another user's.
+    let mut totals = BTreeMap::<u64, Total>::new();
+    for candidate in &candidates {
+        let total = totals.entry(candidate.user).or_default();
+        total.bytes += candidate.bytes;
+        total.releasable += if candidate.was_spared { 0 } else { candidate.bytes };
+    }
+    let Some((&largest, most)) = totals.iter().max_by_key(|(_, total)| (total.releasable, total.bytes))
+    else {
+        return Vec::new();
     };
-    candidates.retain(|candidate| candidate.bytes > 2 * smallest_refused + tolerated_bytes);
+    let is_crowded_out = |other: &&Candidate| most.bytes > 2 * totals[&other.user].bytes + tolerated_bytes;
+    let of_other_users = candidates.iter().filter(is_crowded_out).filter_map(|other| other.shortfall).min();
+    candidates.retain(|candidate| candidate.user == largest);
+
+    let shortfalls = candidates.iter().filter_map(|candidate| candidate.shortfall);
+    let Some(shortfall) = shortfalls.chain(other_shortfall).chain(of_other_users).min() else {
+        return Vec::new();
+    };
+
+    // For another user's sake, any connection may be a victim. Otherwise, a victim must hold more than twice as much as
+    // the smallest refused connection. A refused connection that has since closed is treated as holding 0 bytes.
+    let refused = candidates.iter().filter(|candidate| candidate.shortfall.is_some());
+    let kept_bytes = match (of_other_users, other_shortfall) {
+        (Some(_), _) => 0,
+        (None, Some(_)) => tolerated_bytes,
+        (None, None) => 2 * refused.map(|candidate| candidate.bytes).min().unwrap_or(0) + tolerated_bytes,
+    };
+    candidates.retain(|candidate| candidate.bytes > kept_bytes);
 
     // Candidates that together hold less than the shortfall did not cause it.
     if candidates.iter().map(|candidate| candidate.bytes).sum::<usize>() < shortfall {
@@ -153,6 +181,7 @@ mod tests {
         let call = Refusals { calls: Some(10 * MIB), open: None };
         let open = Refusals { calls: None, open: Some(10 * MIB) };
         let refused = |sample| Sample { refusals: call, ..sample };
+        let other = |sample| Sample { user: 7, ..sample };
         let release = |index: usize, mib: usize| (index, Release(mib * MIB));
         #[rustfmt::skip]
         let cases = [
@@ -170,6 +199,9 @@ mod tests {
             ("refused stream", open, vec![stalled(20)], vec![release(0, 20)]),
             ("few watches", open, vec![watching(160)], vec![]),
             ("many watches", open, vec![watching(61), watching(100)], vec![(1, Close)]),
+            ("largest user", open, vec![other(watching(70)), watching(60), watching(50)], vec![(1, Close), (2, Close)]),
+            ("spared leak", none, vec![other(watching(9)), Sample { refusals: open, was_spared: true, ..watching(200) }], vec![]),
+            ("own leak", none, vec![other(watching(70)), Sample { refusals: open, ..watching(60) }, watching(50)], vec![]),
             ("many watches, refused call", call, vec![watching(200)], vec![]),
         ];
         for (name, other_refusals, connections, expected) in cases {
@@ -177,5 +209,21 @@ mod tests {
             let round = Round { budget_bytes: 400 * MIB, open_bytes, other_refusals, connections };
             assert_eq!(decide(&round), expected, "{name}");
         }
+    }
+
+    #[test]
+    fn small_connections_do_not_shield_their_user() {
+        let leak = Sample { open_bytes: 1 << 10, ..Sample::default() };
+        let refusals = Refusals { calls: None, open: Some(MIB) };
+        let connections =
+            [vec![Sample { user: 7, open_bytes: MIB, refusals, ..leak }], vec![leak; 10_000]].concat();
+        let round = Round {
+            budget_bytes: 16 * MIB,
+            open_bytes: 11 * MIB,
+            other_refusals: Refusals::default(),
+            connections,
+        };
+        let closed = decide(&round);
+        assert!(closed.len() == 4096 && closed.iter().all(|(index, _)| *index > 0), "{}", closed.len());
     }
 }

@@ -1,11 +1,12 @@
 //! Keeps the copied leases alive in the new cluster while their owners are still connected to etcd.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
 use kv_client::{Client, Error, Rejection};
+use parking_lot::Mutex;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
 
@@ -41,21 +42,21 @@ impl Leases {
     }
 
     pub(super) fn contains(&self, id: i64) -> bool {
-        lock(&self.leases).contains_key(&id)
+        self.leases.lock().contains_key(&id)
     }
 
     pub(super) fn add(&self, id: i64, ttl: Duration) {
-        lock(&self.leases).insert(id, Lease { ttl, due: Instant::now() + ttl / 3, is_expired: false });
+        self.leases.lock().insert(id, Lease { ttl, due: Instant::now() + ttl / 3, is_expired: false });
     }
 
     /// Adds a lease for immediate renewal. Used for leases that predate the import and may be about to expire.
     pub(super) fn add_due(&self, id: i64, ttl: Duration) {
-        lock(&self.leases).insert(id, Lease { ttl, due: Instant::now(), is_expired: false });
+        self.leases.lock().insert(id, Lease { ttl, due: Instant::now(), is_expired: false });
     }
 
     /// Returns the id and the TTL of each lease.
     pub(super) fn all(&self) -> Vec<(i64, Duration)> {
-        lock(&self.leases).iter().map(|(id, lease)| (*id, lease.ttl)).collect()
+        self.leases.lock().iter().map(|(id, lease)| (*id, lease.ttl)).collect()
     }
 
     pub(super) async fn renew_all(&self) -> Result<(), Error> {
@@ -64,16 +65,16 @@ impl Leases {
 
     /// Returns the leases that have expired in the new cluster.
     pub(super) fn expired(&self) -> Vec<i64> {
-        lock(&self.leases).iter().filter(|(_, lease)| lease.is_expired).map(|(id, _)| *id).collect()
+        self.leases.lock().iter().filter(|(_, lease)| lease.is_expired).map(|(id, _)| *id).collect()
     }
 
     pub(super) fn forget(&self, id: i64) {
-        lock(&self.leases).remove(&id);
+        self.leases.lock().remove(&id);
     }
 
     /// Revokes each copied lease that is not in `existing`, the set of leases that etcd still has.
     pub(super) async fn revoke_all_except(&self, existing: &BTreeSet<i64>) {
-        let ended: Vec<_> = lock(&self.leases).keys().filter(|id| !existing.contains(id)).copied().collect();
+        let ended: Vec<_> = self.leases.lock().keys().filter(|id| !existing.contains(id)).copied().collect();
         for id in ended {
             self.forget(id);
             // Errors are ignored, because the lease may already have expired.
@@ -96,16 +97,11 @@ pub(super) async fn run_batched<T>(
     Ok(())
 }
 
-fn lock(leases: &LeaseMap) -> MutexGuard<'_, BTreeMap<i64, Lease>> {
-    // A panic never leaves the map invalid, so a poisoned lock is safe to use.
-    leases.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 async fn renew_loop(client: Client, leases: LeaseMap) {
     loop {
         let is_due = |(_, lease): &(&i64, &Lease)| !lease.is_expired && lease.due <= Instant::now();
         let due: Vec<_> =
-            lock(&leases).iter().filter(is_due).map(|(id, _)| *id).take(MAX_CONCURRENCY).collect();
+            leases.lock().iter().filter(is_due).map(|(id, _)| *id).take(MAX_CONCURRENCY).collect();
         let is_idle = due.len() < MAX_CONCURRENCY;
         let renewals = due.into_iter().map(|id| {
             let client = client.clone();
@@ -113,7 +109,7 @@ async fn renew_loop(client: Client, leases: LeaseMap) {
         });
         let mut renewals: JoinSet<_> = renewals.collect();
         while let Some(Ok((id, renewed))) = renewals.join_next().await {
-            match (renewed, lock(&leases).get_mut(&id)) {
+            match (renewed, leases.lock().get_mut(&id)) {
                 (Ok(_), Some(lease)) => lease.due = Instant::now() + lease.ttl / 3,
                 (Err(Error::Rejected(Rejection::LeaseUnknown { .. })), Some(lease)) => {
                     lease.is_expired = true

@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use kv_client::stall::{StallRule, Stalled};
+use kv_client::internal::stall::{StallRule, Stalled};
 use kv_client::{BoxStream, Connector};
 use tokio::io::{AsyncRead, ReadBuf, ReadHalf, join, split};
 use tokio::sync::watch;

@@ -228,7 +228,7 @@ impl<'a> Replayer<'a> {
 /// Fails if etcd's users or roles have changed since the snapshot, because a watch does not report such changes. The
 /// new cluster would still admit a deleted user.
 async fn check_same_access(source: &mut Source, client: &Client) -> Result<()> {
-    let Some(theirs) = source.auth_status().await else { return Ok(()) };
+    let Ok(theirs) = source.auth_status().await else { return Ok(()) };
     let ours = client.access().await?;
     ensure!(
         ours.enabled == theirs.enabled && ours.revision + 1 == theirs.auth_revision,

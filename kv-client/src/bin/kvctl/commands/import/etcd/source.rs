@@ -15,8 +15,8 @@ use kv_client::etcd::etcdserverpb::{
 };
 use kv_client::etcd::mvccpb::Event;
 use kv_client::grpc::{Call, Grpc, GrpcError};
-use kv_client::input::arguments::{items, without_return};
-use kv_client::stall::Stalled;
+use kv_client::internal::input::arguments::{items, without_return};
+use kv_client::internal::stall::Stalled;
 use kv_client::tls::{Tls, TlsConnector, TlsFiles};
 use kv_client::{Connector, TcpConnector};
 use prost::Message;
@@ -155,14 +155,21 @@ impl Source {
         Ok(ttls)
     }
 
-    /// Returns etcd's authentication status, or `None` if permission is denied or etcd is older than 3.5.
-    pub(super) async fn auth_status(&mut self) -> Option<AuthStatusResponse> {
-        self.call("etcdserverpb.Auth/AuthStatus", &AuthStatusRequest {}).await.ok()
+    /// Fails if permission is denied, or if etcd is older than 3.5.
+    pub(super) async fn auth_status(&mut self) -> Result<AuthStatusResponse> {
+        self.call("etcdserverpb.Auth/AuthStatus", &AuthStatusRequest {}).await
     }
 
-    /// Whether authentication is enabled. If etcd does not say, a successful login shows it.
+    /// Whether authentication is enabled. If etcd does not say, a denial or a successful login shows it.
     pub(super) async fn has_auth(&mut self) -> bool {
-        self.auth_status().await.map_or(self.args.from_user.is_some(), |status| status.enabled)
+        const PERMISSION_DENIED: u16 = 7;
+        match self.auth_status().await {
+            Ok(status) => status.enabled,
+            Err(error) => {
+                matches!(error.downcast_ref(), Some(GrpcError::Status { code: PERMISSION_DENIED, .. }))
+                    || self.args.from_user.is_some()
+            }
+        }
     }
 
     pub(super) const fn uses_certificate(&self) -> bool {

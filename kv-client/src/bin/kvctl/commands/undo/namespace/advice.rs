@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use anyhow::{Error, Result};
 use bytes::Bytes;
-use kv_client::undo::kubernetes::Namespace;
-use kv_client::undo::{Action, Plan};
+use kv_client::internal::undo::kubernetes::Namespace;
+use kv_client::internal::undo::{Action, Plan};
 
 use super::State;
 use crate::commands::undo::Undo;

@@ -1,0 +1,203 @@
+//! Tests restores in which a step is missed or repeated, and the correct use that is nearest to each.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use crate::cluster::{Cluster, Node, eventually, free_addresses, kvd};
+use crate::operator::CommandOutput;
+use crate::split_brain::start_three_nodes;
+use crate::startup_errors::{assert_contains, assert_start_fails};
+
+const REFUSAL: &str = "must not serve as a second cluster";
+
+/// Starts three members, saves a backup with the value `old`, and then puts `new`. Also returns the last revision.
+async fn cluster_with_backup() -> (Cluster, PathBuf, u64) {
+    let (cluster, _) = start_three_nodes(&[]).await;
+    let file = cluster.scratch().join("backup.kvd");
+    save(&cluster, &file, &[]).await.succeeds();
+    let revision = cluster.client().put("key", "new").await.expect("the cluster serves").revision;
+    (cluster, file, revision)
+}
+
+async fn save(cluster: &Cluster, file: &Path, flags: &[&str]) -> CommandOutput {
+    cluster.kvctl(&[&["snapshot", "save", file.to_str().expect("a path of the test")], flags].concat()).await
+}
+
+fn restore(node: &mut Node, file: &Path, flags: &[&str]) {
+    node.kill_if_running();
+    _ = fs::remove_dir_all(&node.dir);
+    let mut command = kvd();
+    command.args(["snapshot", "restore"]).arg(file).arg("--dir").arg(&node.dir);
+    command.args(["--name", &node.name, "--client", &node.client, "--peer", &node.peer]).args(flags);
+    CommandOutput::new(command.output().expect("kvd starts"), Duration::ZERO).succeeds();
+}
+
+async fn value(node: &Node) -> Vec<u8> {
+    node.direct_client()
+        .get("key")
+        .await
+        .expect("the node serves")
+        .value
+        .expect("the key exists")
+        .bytes
+        .to_vec()
+}
+
+#[tokio::test]
+async fn a_restore_on_each_machine_leaves_one_cluster_which_the_others_can_join() {
+    let (mut cluster, file, _) = cluster_with_backup().await;
+    cluster.nodes.iter_mut().for_each(|node| restore(node, &file, &[]));
+    cluster.nodes.iter_mut().for_each(Node::start);
+    eventually("two exits", async || {
+        cluster.nodes.iter_mut().filter(|node| node.is_running()).for_each(|node| _ = node.reap());
+        (cluster.nodes.iter().filter(|node| node.is_running()).count() == 1).then_some(())
+    })
+    .await;
+    assert_eq!(cluster.client().get("key").await.unwrap().value.unwrap().bytes, "old");
+    let stopped = cluster.nodes.iter().position(|node| !node.is_running()).unwrap();
+    assert_contains(&cluster.nodes[stopped].log(), &[REFUSAL, "--join-existing"]);
+    // The Kubernetes guide moves only these aside.
+    for name in ["log", "snap"] {
+        fs::remove_dir_all(cluster.nodes[stopped].dir.join(name)).unwrap();
+    }
+    cluster.nodes[stopped].start_with(&["--join-existing"]);
+    cluster.add_member(stopped, &[]).await.succeeds();
+    cluster.nodes[stopped].wait_for_value("key", b"old").await;
+}
+
+#[tokio::test]
+async fn a_restore_beside_running_members_stays_refused_until_its_marker_is_removed() {
+    let (mut cluster, file, _) = cluster_with_backup().await;
+    let restored = &mut cluster.nodes[0];
+    restore(restored, &file, &[]);
+    // As for kubeadm's first member, only the others' connections show that they exist.
+    restored.join = restored.peer.clone();
+    restored.start();
+    assert_eq!(restored.wait_for_exit().await.code(), Some(1));
+    assert_eq!(value(&cluster.nodes[1]).await, b"new");
+
+    cluster.nodes[1..].iter_mut().for_each(Node::kill);
+    let restored = &mut cluster.nodes[0];
+    let marker = restored.dir.join("restore-refused");
+    assert_contains(&assert_start_fails(restored), &[REFUSAL, marker.to_str().unwrap()]);
+    fs::remove_file(marker).unwrap();
+    restored.start();
+    assert_eq!(value(restored).await, b"old");
+}
+
+#[tokio::test]
+async fn a_restore_serves_alone_and_the_old_members_yield_whether_they_run_or_return() {
+    let (mut cluster, file, lost_revision) = cluster_with_backup().await;
+    cluster.nodes[2].kill();
+    restore(&mut cluster.nodes[0], &file, &[]);
+    cluster.nodes[0].start();
+    assert_eq!(cluster.nodes[1].wait_for_exit().await.code(), Some(1));
+    let revision = cluster.nodes[0].direct_client().put("other", "").await.unwrap().revision;
+    assert!((lost_revision + 1..10_u64.pow(14)).contains(&revision), "{revision}");
+    cluster.nodes[2].start();
+    assert_eq!(cluster.nodes[2].wait_for_exit().await.code(), Some(1));
+    for old in &cluster.nodes[1..] {
+        assert_contains(&old.log(), &["was restored from a backup as cluster", "superseded-"]);
+    }
+    assert_eq!(value(&cluster.nodes[0]).await, b"old");
+}
+
+#[tokio::test]
+async fn a_drill_serves_and_stops_no_member_even_at_the_address_of_a_voter() {
+    let (mut cluster, file, _) = cluster_with_backup().await;
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    let client = free_addresses(1).remove(0);
+    let first = &cluster.nodes[0];
+    let mut drill = Node::new(&first.program, cluster.scratch(), "drill".to_owned(), &client, &first.peer);
+    restore(&mut drill, &file, &[]);
+    drill.start();
+    assert_eq!(value(&drill).await, b"old");
+    cluster.nodes[1..].iter_mut().for_each(Node::start);
+    assert_eq!(value(&cluster.nodes[1]).await, b"new");
+    assert_eq!(value(&drill).await, b"old");
+}
+
+#[tokio::test]
+async fn a_restore_with_a_member_list_passes_the_lost_revisions_and_names_an_empty_member() {
+    let (mut cluster, file, lost_revision) = cluster_with_backup().await;
+    let list: Vec<_> =
+        cluster.nodes.iter().map(|node| format!("{}=http://{}", node.name, node.peer)).collect();
+    let flags = ["--initial-cluster", &list.join(",")];
+    cluster.nodes[2].wipe();
+    cluster.nodes[..2].iter_mut().for_each(|node| restore(node, &file, &flags));
+    cluster.nodes.iter_mut().for_each(Node::start);
+    cluster.nodes[0].wait_for_log("every listed member needs the same restore").await;
+    cluster.nodes[2].wait_for_log("restore the same file here").await;
+    restore(&mut cluster.nodes[2], &file, &flags);
+    cluster.nodes[2].start();
+    let revision = cluster.client().put("other", "").await.unwrap().revision;
+    assert!((lost_revision + 1..10_u64.pow(14)).contains(&revision), "{revision}");
+}
+
+#[tokio::test]
+async fn a_backup_replaces_an_earlier_one_but_not_that_of_a_cluster_that_was_further() {
+    let mut cluster = Cluster::start(1);
+    let file = cluster.scratch().join("backup.kvd");
+    for _ in 0..2 {
+        cluster.client().put("key", "old").await.unwrap();
+        save(&cluster, &file, &[]).await.succeeds();
+    }
+    restore(&mut cluster.nodes[0], &file, &[]);
+    cluster.nodes[0].start();
+    cluster.client().delete("key").await.unwrap();
+    save(&cluster, &file, &[]).await.succeeds();
+
+    let saved = fs::read(&file).unwrap();
+    cluster.nodes[0].wipe();
+    cluster.nodes[0].start();
+    cluster.client().put("key", "of an empty cluster").await.unwrap();
+    save(&cluster, &file, &[]).await.fails(1, &["the file was not replaced", "--force"]);
+    assert_eq!(fs::read(&file).unwrap(), saved);
+    let in_etcd_format = cluster.scratch().join("backup.db");
+    fs::write(&in_etcd_format, [0; 20_000]).unwrap();
+    let yesterday = SystemTime::now() - Duration::from_hours(24);
+    fs::File::open(&in_etcd_format).unwrap().set_modified(yesterday).unwrap();
+    save(&cluster, &in_etcd_format, &[]).await.fails(1, &["the file was not replaced"]);
+    save(&cluster, &file, &["--force"]).await.succeeds();
+    assert_ne!(fs::read(&file).unwrap(), saved);
+}
+
+#[tokio::test]
+async fn a_compacted_value_is_in_no_backup_and_a_watch_gets_no_false_previous_value() {
+    let mut cluster = Cluster::start(1);
+    let client = cluster.client();
+    client.put("key", "a-mistaken-secret").await.unwrap();
+    let compacted = client.put("key", "clean").await.unwrap().revision.to_string();
+    client.put("key", "later").await.unwrap();
+    cluster.kvctl(&["compact", &compacted]).await.succeeds();
+    let file = cluster.scratch().join("backup.kvd");
+    save(&cluster, &file, &[]).await.succeeds();
+    let text = String::from_utf8_lossy(&fs::read(&file).unwrap()).into_owned();
+    assert!(text.contains("clean") && !text.contains("a-mistaken-secret"));
+
+    restore(&mut cluster.nodes[0], &file, &["--keep-revisions"]);
+    cluster.nodes[0].start();
+    let mut watch = cluster.client().watch("key").since(compacted.parse().unwrap()).with_previous();
+    let mut previous = Vec::new();
+    while previous.len() < 2 {
+        previous.extend(
+            watch.next().await.unwrap().changes.into_iter().map(|change| change.previous.map(|it| it.bytes)),
+        );
+    }
+    assert_eq!(previous, [None, Some("clean".into())]);
+}
+
+#[tokio::test]
+async fn a_restarted_member_serves_local_reads_only_once_it_has_caught_up() {
+    let (mut cluster, _) = start_three_nodes(&["--snapshot-every", "1"]).await;
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_for_status().await;
+    let get = ["get", "key", "--consistency", "serializable"];
+    cluster.kvctl(&[&get[..], &["--timeout", "1s"]].concat()).await.fails(5, &["has not caught up"]);
+    cluster.nodes[1].start();
+    cluster.nodes[0].wait_for_value("key", b"old").await;
+    cluster.nodes[1].kill();
+    assert_eq!(cluster.kvctl(&get).await.succeeds().out, "old");
+}
