@@ -14,7 +14,7 @@ use raft_core::fs::LOCK_FILE;
 use raft_core::node::NodeTask;
 use raft_core::types::LogIndex;
 use raft_net::connector::{Accepted, Listener};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinError};
 use tokio::time::sleep;
 
@@ -127,16 +127,25 @@ pub(super) async fn wait_for_snapshot_store(dir: &Path) {
     }
 }
 
-/// Wraps the listener, and returns a receiver that completes once its port is closed.
-pub(super) fn notify_on_close(inner: Box<dyn Listener>) -> (Box<dyn Listener>, oneshot::Receiver<()>) {
-    let (_open, closed) = oneshot::channel();
-    (Box::new(NotifyingListener { inner, _open }), closed)
+/// Tells when the replica's port is closed. The transport drops the listener in a task, some time after its own drop.
+#[derive(Clone, Default)]
+pub(super) struct PortWatcher(watch::Sender<()>);
+
+impl PortWatcher {
+    pub(super) fn watch(&self, inner: Box<dyn Listener>) -> Box<dyn Listener> {
+        Box::new(NotifyingListener { inner, _open: self.0.subscribe() })
+    }
+
+    /// Waits until the watched listener, if there is one, has been dropped.
+    pub(super) async fn closed(&self) {
+        self.0.closed().await;
+    }
 }
 
-/// Fields drop in declaration order, so the port closes before the receiver is notified.
+/// Fields drop in declaration order, so the port closes before the watcher is notified.
 struct NotifyingListener {
     inner: Box<dyn Listener>,
-    _open: oneshot::Sender<()>,
+    _open: watch::Receiver<()>,
 }
 
 #[async_trait]

@@ -8,11 +8,11 @@ use raft_core::node::{self, Hooks, NodeHandle, NodeTask};
 use raft_core::state_machine::StateMachine;
 use raft_net::Local;
 use raft_net::connector::Listener;
-use tokio::sync::{broadcast, oneshot, watch};
+use tokio::sync::{broadcast, watch};
 use tokio::task::spawn_blocking;
 
 use super::comparison::{Comparison, Verdicts};
-use super::ending::{self, ExitWatcher};
+use super::ending::{ExitWatcher, PortWatcher};
 use super::gate::Gate;
 use super::members::address::AddressRecorder;
 use super::proof::{Replay, ReplayCheck};
@@ -44,19 +44,25 @@ pub(super) async fn start<M: StateMachine>(
     let newest = state_machine.application_version();
     let supported = SupportedVersions { newest, allowed: newest.min(extra.hold_version.unwrap_or(newest)) };
     let reflection = Reflection::from_state_machine(&state_machine, extra.check_types);
-    let prepared = prepare(options, &extra, listener, supported, reflection).await;
+    let port = PortWatcher::default();
+    let prepared = prepare(options, &extra, listener, port.clone(), supported, reflection).await;
     // Use a blocking thread, because loading a snapshot or closing a database after an error can block. If this future is
     // cancelled, that thread drops the replica, which stops it.
     let launching = spawn_blocking(move || launch(prepared?, &extra, supported, state_machine, attach));
-    let launched = join_blocking(launching).await;
-    let replica = launched.map_err(|cancelled| StartError::Threads(cancelled.into()))??;
+    let launched =
+        join_blocking(launching).await.map_err(|cancelled| StartError::Threads(cancelled.into()))?;
+    if launched.is_err() {
+        // The transport's task may still hold the listener, and the caller may start again at once.
+        port.closed().await;
+    }
+    let replica = launched?;
     // Return only once the node's task is running.
     replica.node().status().await;
     Ok(replica)
 }
 
 fn launch<M: StateMachine>(
-    Prepared { connected, directory, port_closed, schemas }: Prepared,
+    Prepared { connected, directory, port, schemas }: Prepared,
     extra: &ExtraOptions,
     supported: SupportedVersions,
     mut state_machine: M,
@@ -116,7 +122,7 @@ fn launch<M: StateMachine>(
         wait_reason: waiting,
         log_stats,
         traffic,
-        resources: Resources::new(rpc_server, port_closed, Arc::clone(&directory)),
+        resources: Resources::new(rpc_server, port, Arc::clone(&directory)),
     };
     replica.resources.spawn(disk_space::run(StdFs, directory.path().into(), node, log_reserve));
     replica.resources.spawn(addresses.run());
@@ -260,7 +266,7 @@ impl<R: Send + 'static> Observers<R> {
 struct Prepared {
     connected: NodeParts<StdFs>,
     directory: Arc<DataDirectory>,
-    port_closed: oneshot::Receiver<()>,
+    port: PortWatcher,
     schemas: Arc<Schemas>,
 }
 
@@ -269,6 +275,7 @@ async fn prepare(
     options: Options,
     extra: &ExtraOptions,
     listener: Option<Box<dyn Listener>>,
+    port: PortWatcher,
     supported: SupportedVersions,
     reflection: Option<Reflection>,
 ) -> Result<Prepared, StartError> {
@@ -281,7 +288,7 @@ async fn prepare(
     };
     let listener =
         listener.map_err(|source| StartError::Listen { port: "peer", address: listen.clone(), source })?;
-    let (listener, port_closed) = ending::notify_on_close(listener);
+    let listener = port.watch(listener);
     let (directory, channels) = (DataDirectory::lock(&dir)?, node::channels());
     let peers = Peers::from_join_list(&replicas, address.as_str());
     let opened = directory.open_for_start(&extra.log, &raft, &channels.0, peers, None).await?;
@@ -329,5 +336,5 @@ async fn prepare(
         raft,
         snapshots,
     };
-    Ok(Prepared { connected, directory: Arc::new(directory), port_closed, schemas })
+    Ok(Prepared { connected, directory: Arc::new(directory), port, schemas })
 }

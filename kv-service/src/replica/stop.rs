@@ -6,11 +6,12 @@ use parking_lot::Mutex;
 use raft_core::error::Halt;
 use raft_core::state_machine::StateMachine;
 use tokio::runtime::Handle;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
-use super::{Replica, Stopped, deadline, ending};
+use super::ending::{self, PortWatcher};
+use super::{Replica, Stopped, deadline};
 use crate::node::data_dir::DataDirectory;
 use crate::node::{calls, peer_records, wiring};
 
@@ -34,19 +35,15 @@ struct Held {
     rpc_server: calls::Server,
     /// Background tasks for cluster bootstrap, disk checks and state comparison. Aborted on drop.
     tasks: JoinSet<()>,
-    port_closed: oneshot::Receiver<()>,
+    port: PortWatcher,
     directory: Arc<DataDirectory>,
     _in_use: watch::Receiver<()>,
 }
 
 impl Resources {
-    pub(super) fn new(
-        rpc_server: calls::Server,
-        port_closed: oneshot::Receiver<()>,
-        directory: Arc<DataDirectory>,
-    ) -> Self {
+    pub(super) fn new(rpc_server: calls::Server, port: PortWatcher, directory: Arc<DataDirectory>) -> Self {
         let (in_use, _in_use) = watch::channel(());
-        let held = Held { rpc_server, tasks: JoinSet::new(), port_closed, directory, _in_use };
+        let held = Held { rpc_server, tasks: JoinSet::new(), port, directory, _in_use };
         Self { runtime: Handle::current(), in_use, stop_task: Mutex::default(), held: Mutex::new(Some(held)) }
     }
 
@@ -131,7 +128,7 @@ impl<M: StateMachine> Replica<M> {
             let is_clean = exit.is_clean().await;
             comparison.finish().await;
             schemas.close().await;
-            _ = (&mut held.port_closed).await;
+            held.port.closed().await;
             ending::wait_for_snapshot_store(held.directory.path()).await;
             if is_clean {
                 peer_records::record_clean_stop(&held.directory.side_files()).await;

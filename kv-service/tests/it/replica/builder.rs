@@ -16,7 +16,8 @@ use kv_service::replica::{
     MemberError, Options, ProposeError, ReadError, ReplicaBuilder, SnapshotReader, StartError, TlsFiles,
     with_call_timeout,
 };
-use raft_net::connector::{PeerConnector, TcpListener};
+use raft_core::types::{LogIndex, Term};
+use raft_net::connector::{Accepted, Listener, PeerConnector, TcpListener};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -51,6 +52,22 @@ impl Connector for CountingConnector {
     async fn connect(&self, address: &str) -> io::Result<BoxStream> {
         self.0.fetch_add(1, Ordering::Relaxed);
         PeerConnector.connect(address).await
+    }
+}
+
+/// A listener that keeps its port for a while when it is dropped.
+struct SlowToClose(TcpListener);
+
+#[async_trait]
+impl Listener for SlowToClose {
+    async fn accept(&mut self) -> io::Result<Accepted> {
+        self.0.accept().await
+    }
+}
+
+impl Drop for SlowToClose {
+    fn drop(&mut self) {
+        std::thread::sleep(4 * SHORT);
     }
 }
 
@@ -129,6 +146,18 @@ async fn a_shared_leader_hands_over_and_releases_its_port_and_directory() {
     assert_eq!(ends(shared.members()).await, Err(MemberError::Unavailable(ReadError::Stopped)));
     Arc::into_inner(shared).unwrap().stop().await.unwrap();
     assert_eq!(ends(restarted.execute(&1)).await, Ok(4));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failed_start_releases_its_port_and_directory() {
+    let site = TestSite::new(1);
+    let listener = SlowToClose(TcpListener::bind_for_peers(&site.addresses[0]).await.unwrap());
+    // Raft refuses this database, which is ahead of the log, after the transport has taken the listener.
+    let applied = EntryId { index: LogIndex(7), term: Term(7) };
+    let foreign = Database { applied, gate: Arc::new(Semaphore::new(0)) };
+    let refusal = builder(&site, 0).listener(listener).start_on_disk(foreign).await.err();
+    assert_matches!(refusal, Some(StartError::Node(_)));
+    assert_eq!(ends(start(builder(&site, 0)).await.execute(&1)).await, Ok(1));
 }
 
 #[tokio::test]
