@@ -88,29 +88,24 @@ impl Node {
         let (stop, stopped) = oneshot::channel::<()>();
         let (exit_tx, exit_rx) = oneshot::channel();
         let serve = async move |workers| {
-            let started_daemon = async {
-                let mut launch =
-                    if has_ports { Launch::bind(config).await? } else { without_ports(config, network) };
-                let address = launch.config.network.client_address.clone();
-                launch.ports.client = Box::new(EmbeddedListener { port: launch.ports.client, incoming });
-                Ok((launch.start(workers).await?, address))
-            };
-            match started_daemon.await {
-                Err(error) => drop(started_tx.send(Err(error))),
-                Ok((daemon, address)) => {
-                    drop(started_tx.send(Ok(address)));
-                    // `stopped` completes when its sender is dropped: by `Node::stop`, or together
-                    // with the `Node`.
-                    let result = daemon.serve(async { drop(stopped.await) }).await;
-                    drop(exit_tx.send(result));
-                }
-            }
-            Ok(())
+            let mut launch =
+                if has_ports { Launch::bind(config).await? } else { without_ports(config, network) };
+            let address = launch.config.network.client_address.clone();
+            launch.ports.client = Box::new(EmbeddedListener { port: launch.ports.client, incoming });
+            let daemon = launch.start(workers).await?;
+            drop(started_tx.send(address));
+            // `stopped` completes when its sender is dropped: by `Node::stop`, or together with the `Node`.
+            daemon.serve(async { drop(stopped.await) }).await
         };
-        let thread = thread::Builder::new().name("kv-node".to_owned());
-        thread.spawn(move || threads::block_on(threads, serve)).map_err(StartError::Threads)?;
-        let address =
-            started_rx.await.unwrap_or_else(|_| Err(StartError::Runtime(io::ErrorKind::Other.into())))?;
+        // Tasks hold the ports, so the result is sent only after the node's runtimes have shut down.
+        let run_node = move || drop(exit_tx.send(threads::block_on(threads, serve)));
+        thread::Builder::new().name("kv-node".to_owned()).spawn(run_node).map_err(StartError::Threads)?;
+        let Ok(address) = started_rx.await else {
+            return Err(match exit_rx.await {
+                Ok(Err(RunError::Start(error))) => *error,
+                _ => StartError::Runtime(io::Error::other("the node's thread panicked")),
+            });
+        };
         Ok(Self { address, clients, connector, stop, exit_rx })
     }
 
@@ -130,7 +125,7 @@ impl Node {
         client
     }
 
-    /// Stops the node, and waits until it has stopped. A leader first transfers leadership.
+    /// Stops the node, and waits until it has released its ports and its directory. A leader first transfers leadership.
     ///
     /// # Errors
     /// [`RunError`]: the node had already stopped because of an error.

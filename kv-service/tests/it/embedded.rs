@@ -66,3 +66,20 @@ async fn an_embedded_node_takes_the_settings_of_kvd_and_checks_them() {
     eventually("a backup", async || dir.path().join("backup").read_dir().ok()?.next()).await.unwrap();
     node.stop().await.unwrap();
 }
+
+#[tokio::test]
+async fn an_embedded_node_has_released_its_ports_when_it_has_stopped() {
+    let dir = tempfile::tempdir().unwrap();
+    let addresses = free_addresses(3);
+    let [client, peer, metrics] = <[String; 3]>::try_from(addresses.clone()).unwrap();
+    let peer: Address = peer.parse().unwrap();
+    let mut settings = Settings::new("n1", dir.path(), client.parse().unwrap(), peer.clone(), [peer]);
+    settings.listen_metrics = vec![format!("http://{metrics}").parse().unwrap()];
+    settings.create_at_once = true;
+    for _ in 0..10 {
+        Node::start(settings.clone()).await.unwrap().stop().await.unwrap();
+        for address in &addresses {
+            std::net::TcpListener::bind(address).unwrap();
+        }
+    }
+}
