@@ -6,7 +6,8 @@
 //! ```
 //! In format 3, the records are compressed: `their length u64 | savings u64 | zstd frame`. The *savings* are the bytes
 //! that compression saved in all earlier objects of the chain. So the listing and two headers give the uncompressed
-//! size of any range of objects.
+//! size of any range of objects. Format 4 has the same layout, and holds entries of cluster version 7, which older
+//! releases would replay to another state and so report as corrupt.
 //!
 //! Format 1 has no `bounds`, which encodes a `TimeBounds`. Its first two fields are the range of plausible entry
 //! timestamps. The last two are the *mark*: the wall-clock time and cluster time at which the log was seen to have no
@@ -26,12 +27,13 @@ use super::names::{Kind, Object};
 use super::target::Target;
 use crate::backup::compression::{Decompressor, compress};
 use crate::store::journal::{self, HistoryPoint, Record, Segment};
-use crate::store::{VERSION_6, timestamps_of};
+use crate::store::{VERSION_6, VERSION_7, timestamps_of};
 
 const MAGIC: &[u8] = b"kvd log";
 const HASH_BYTES: usize = 16;
 const TIME_BOUNDS_BYTES: usize = 32;
-const COMPRESSED_FORMAT: u8 = 3;
+const NEWEST_FORMAT: u8 = 4;
+const COMPRESSED_FORMATS: RangeInclusive<u8> = 3..=NEWEST_FORMAT;
 const COMPRESSED_HEAD_BYTES: usize = MAGIC.len() + 1 + TIME_BOUNDS_BYTES + 16;
 
 /// The most that an object may expand to: a full journal segment, one more batch, and the largest entry. A larger
@@ -132,9 +134,10 @@ pub(super) fn upload(
 ) -> io::Result<Object> {
     let length = segment.records.len() as u64;
     let format = match bounds {
-        Some(_) if segment.cluster_version >= VERSION_6 && length <= MAX_EXPANDED_BYTES => COMPRESSED_FORMAT,
-        Some(_) => 2,
         None => 1,
+        Some(_) if segment.cluster_version < VERSION_6 || length > MAX_EXPANDED_BYTES => 2,
+        Some(_) if segment.cluster_version < VERSION_7 => 3,
+        Some(_) => 4,
     };
     let mut head = [MAGIC, &[format]].concat();
     if let Some(TimeBounds { plausible, mark }) = &bounds {
@@ -164,7 +167,7 @@ pub(super) fn upload(
     target.create(&object.key, 0, &|out| {
         let mut out = ChecksumWriter { inner: out, checksum: Xxh3::new(), bytes: 0 };
         out.write_all(&head)?;
-        if format == COMPRESSED_FORMAT {
+        if COMPRESSED_FORMATS.contains(&format) {
             out.write_all([length, savings].map(u64::to_le_bytes).as_flattened())?;
             compress(&mut out, length, |frame| frame.write_all(&segment.records))?;
         } else {
@@ -202,7 +205,7 @@ impl Write for ChecksumWriter<'_> {
 pub(super) fn savings(target: &dyn Target, object: &Object) -> Range<u64> {
     let mut head = [0; COMPRESSED_HEAD_BYTES];
     let read = target.open(&object.key).and_then(|mut file| file.read_exact(&mut head));
-    if read.is_err() || head[MAGIC.len()] != COMPRESSED_FORMAT {
+    if read.is_err() || !COMPRESSED_FORMATS.contains(&head[MAGIC.len()]) {
         return 0..0;
     }
     let mut sizes = &head[COMPRESSED_HEAD_BYTES - 16..];
@@ -256,8 +259,8 @@ pub(super) fn download(target: &dyn Target, object: &Object) -> io::Result<Downl
     let hash = bytes.split_off(bytes.len() - HASH_BYTES).get_u128_le();
     let has_magic = bytes.split_to(MAGIC.len()) == MAGIC;
     let format = bytes.get_u8();
-    if !has_magic || !(1..=COMPRESSED_FORMAT).contains(&format) {
-        let text = format!("unsupported format {format} (expected 1 to {COMPRESSED_FORMAT}): upgrade kvd");
+    if !has_magic || !(1..=NEWEST_FORMAT).contains(&format) {
+        let text = format!("unsupported format {format} (expected 1 to {NEWEST_FORMAT}): upgrade kvd");
         return Err(io::Error::new(io::ErrorKind::Unsupported, text));
     }
     let mut number = || bytes.try_get_u64_le().map_err(|_| corrupt("the object is too short"));
@@ -269,7 +272,7 @@ pub(super) fn download(target: &dyn Target, object: &Object) -> io::Result<Downl
         bounds = TimeBounds { plausible, mark: (time_ms > 0).then_some(mark) };
     }
     let mut expanded_bytes = None;
-    if format == COMPRESSED_FORMAT {
+    if COMPRESSED_FORMATS.contains(&format) {
         let length = number()?;
         let _savings = number()?;
         if length > MAX_EXPANDED_BYTES {

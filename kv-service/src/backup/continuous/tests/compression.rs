@@ -80,6 +80,21 @@ fn a_chain_with_both_formats_restores_verifies_and_expires() {
 }
 
 #[test]
+fn entries_of_version_7_have_a_format_that_older_releases_refuse() {
+    for (cluster_version, format) in [(6, 3), (7, 4)] {
+        let fixture = Fixture::new();
+        let mut node = Node::leader(&fixture, cluster_version);
+        node.put(1, TEXT);
+        node.ship(&fixture);
+        let object = fs::read(fixture.path(fixture.entries().last().unwrap())).unwrap();
+        assert_eq!(object[7], format);
+        assert!(object.len() < TEXT.len());
+        let restored = fixture.restore_revision(node.store.stats().revision).unwrap();
+        assert_eq!(restored.store.hash_at(0), node.store.hash_at(0));
+    }
+}
+
+#[test]
 fn the_replay_limit_counts_uncompressed_bytes_across_leaders() {
     let bytes_left = |is_upgraded| {
         let fixture = Fixture::new();
