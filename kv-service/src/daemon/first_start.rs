@@ -191,11 +191,9 @@ fn judge(
 fn refusal(directory: &DataDirectory<impl Fs>, remedies: &RemedyTexts, rival: &str) -> StartError {
     let reason = format!(
         "this node was restored from a backup, but {rival}, so it must not serve as a second cluster. To join the other \
-         cluster, {}. To go back to the backup instead, stop all other members, move their data aside, remove the file {}, \
-         and start this node again. For a drill, use other addresses, and list only this node in {}",
-        remedies.join_instead,
-        directory.path().join(FlagMarker::RestoreRefused.file()).display(),
-        remedies.list_setting
+         cluster, {}. To go back to the backup instead, stop all other members, move the data of every node aside, and restore \
+         again, since a continuous backup has newer writes by now. For a drill, use other addresses, and list only this node in {}",
+        remedies.join_instead, remedies.list_setting
     );
     StartError::Superseded { dir: directory.path().to_owned(), reason }
 }

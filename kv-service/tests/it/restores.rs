@@ -67,7 +67,7 @@ async fn a_restore_on_each_machine_leaves_one_cluster_which_the_others_can_join(
 }
 
 #[tokio::test]
-async fn a_restore_beside_running_members_stays_refused_until_its_marker_is_removed() {
+async fn a_restore_beside_running_members_stays_refused_until_it_is_repeated() {
     let (mut cluster, file, _) = cluster_with_backup().await;
     let restored = &mut cluster.nodes[0];
     restore(restored, &file, &[]);
@@ -79,9 +79,8 @@ async fn a_restore_beside_running_members_stays_refused_until_its_marker_is_remo
 
     cluster.nodes[1..].iter_mut().for_each(Node::kill);
     let restored = &mut cluster.nodes[0];
-    let marker = restored.dir.join("restore-refused");
-    assert_contains(&assert_start_fails(restored), &[REFUSAL, marker.to_str().unwrap()]);
-    fs::remove_file(marker).unwrap();
+    assert_contains(&assert_start_fails(restored), &[REFUSAL, "and restore again"]);
+    restore(restored, &file, &[]);
     restored.start();
     assert_eq!(value(restored).await, b"old");
 }
