@@ -56,6 +56,8 @@ pub struct Audit {
     pub revisions: Vec<AuditedRevision>,
     /// Whether the limit has cut off earlier revisions.
     pub has_more: bool,
+    /// Whether the revisions belong to another cluster than the running one, which cannot undo them.
+    pub is_other_cluster: bool,
     /// The periods that the backup does not cover.
     pub warnings: Vec<String>,
 }

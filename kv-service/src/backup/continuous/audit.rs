@@ -150,7 +150,8 @@ impl ContinuousBackup {
             }
             false => format!("these are the changes of the cluster {cluster}, which is not the running one"),
         };
-        let audit = Audit { warnings: others.into_iter().map(describe).collect(), ..Audit::default() };
+        let warnings = others.into_iter().map(describe).collect();
+        let audit = Audit { warnings, is_other_cluster: !is_running, ..Audit::default() };
         let backup = if is_running { self.select_running_cluster(keys, None)? } else { self };
         let since_ms = Time::from_system_time(args.since).0;
         let mut auditor =

@@ -174,4 +174,7 @@ async fn the_history_names_users_and_expiries_and_leads_to_the_undo() {
     let cluster = crate::cluster::Cluster::start(1);
     let without_backup = format!("-e {} history key --since=2020-01-01T00:00:00Z", cluster.nodes[0].client);
     site.kvctl(&without_backup).await.fails(1, &["no --backup-to"]);
+    let foreign = without_backup.replace("history key", "history pay/b --from backup -o json");
+    let lines = json_lines(site.kvctl(&foreign).await.succeeds());
+    assert!(!lines.is_empty() && lines.iter().all(|line| line["undo"].is_null()), "{lines:?}");
 }

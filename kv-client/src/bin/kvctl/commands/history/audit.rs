@@ -28,7 +28,7 @@ pub(super) async fn history(client: &Client, global: &Global, args: &HistoryArgs
         // The keys of a lease that has ended cannot come back, and a command line cannot hold a NUL byte.
         let is_possible = !matches!(&*entry.event, "expire" | "revoke") && !entry.key.contains(&0);
         let arguments = revision_arguments(&entry.key, entry.count > 1, entry.revision, args.from.clone());
-        is_possible.then(|| global.command(&arguments))
+        (is_possible && !audit.is_other_cluster).then(|| global.command(&arguments))
     };
     let mut out = BufWriter::new(io::stdout().lock());
     let mut rows = Vec::new();
