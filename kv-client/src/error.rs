@@ -204,7 +204,8 @@ pub enum Problem {
     HelloRefused(HelloRefusal),
     /// The node is in a different cluster than the first node this client connected to.
     #[error(
-        "the node belongs to cluster {found:032x} (expected {expected:032x}): remove it from the endpoints"
+        "the node belongs to cluster {found:032x} (expected {expected:032x}): remove it from the endpoints, or \
+         restart this client if its cluster has been restored or recovered"
     )]
     WrongCluster {
         /// The cluster of the node.

@@ -185,7 +185,8 @@ pub enum Refusal {
     /// The command needs a higher cluster version (the format version that all members support). Some members
     /// may still run a release that cannot apply the command.
     #[error(
-        "the command needs cluster version {needed}, but the cluster is at version {found}: upgrade kvd on all members"
+        "the command needs cluster version {needed}, but the cluster is at version {found}: upgrade kvd on all members, \
+         and end a trial with kvctl upgrade finish"
     )]
     NotSupportedYet {
         /// The version that the command needs.
