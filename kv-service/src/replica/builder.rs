@@ -71,7 +71,7 @@ impl ReplicaBuilder {
     ///
     /// # Errors
     /// [`StartError`] if the directory, the address or the certificates cannot be used, or if the application's types
-    /// would misread the data. A failed start can create or repair the directory, but changes nothing else in it. It
+    /// would misread the data. A failed start can create or repair the directory, but changes no replicated data. It
     /// releases the port and the directory before returning.
     pub async fn start<A: Application>(self, application: A) -> Result<Replica<Simple<A>>, StartError> {
         self.start_state_machine(Simple(application)).await
