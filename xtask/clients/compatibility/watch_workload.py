@@ -2,6 +2,7 @@
 
 import collections
 import contextlib
+import os
 import signal
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -24,6 +25,8 @@ LEASED_VALUE = bytes(120_000)
 def paused(*members: Member) -> Iterator[None]:
     for member in members:
         member.process.send_signal(signal.SIGSTOP)
+        # On a busy machine, other threads keep answering until the one that takes the signal is scheduled.
+        os.waitid(os.P_PID, member.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
     yield
     for member in members:
         member.process.send_signal(signal.SIGCONT)
