@@ -1,7 +1,7 @@
 # Builds two images. Run these commands from the repository root:
 #
-#   docker build -t kvd:0.1.10 -f kv-service/deploy/Dockerfile .
-#   docker build -t kvd-etcd:0.1.10 --target etcd -f kv-service/deploy/Dockerfile .
+#   docker build -t kvd:0.1.11 -f kv-service/deploy/Dockerfile .
+#   docker build -t kvd-etcd:0.1.11 --target etcd -f kv-service/deploy/Dockerfile .
 #
 # In an unpacked release archive, use -f deploy/Dockerfile to package the prebuilt binaries. A stage also
 # reuses any binaries that its base image already has. In both cases, the binaries must match the base image's

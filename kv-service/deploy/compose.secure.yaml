@@ -2,7 +2,7 @@
 version: "3.8"
 
 x-node: &node
-  image: kvd:0.1.10
+  image: kvd:0.1.11
   restart: unless-stopped
   # Only their owner can read the files.
   user: "${KVD_UID:?}"

@@ -2,7 +2,7 @@
 version: "3.8"
 
 x-node: &node
-  image: kvd:0.1.10
+  image: kvd:0.1.11
   build:
     context: ../..
     dockerfile: kv-service/deploy/Dockerfile

@@ -26,7 +26,7 @@ spec:
   containers:
     - name: kvd
       # The same image as in kubernetes.yaml.
-      image: kvd:0.1.10
+      image: kvd:0.1.11
       # This command waits for input, so the container keeps running.
       command: [kvctl, shell]
       stdin: true

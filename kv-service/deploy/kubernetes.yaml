@@ -77,7 +77,7 @@ spec:
       containers:
         - name: kvd
           # Build the image with kv-service/deploy/Dockerfile, and push it to your registry.
-          image: kvd:0.1.10
+          image: kvd:0.1.11
           env:
             - name: KV_NAME
               valueFrom:

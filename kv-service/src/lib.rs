@@ -87,7 +87,7 @@ pub mod internal {
 /// for roles, the granter of a lease, changing one's own password, and signed comparisons of lease ids.
 ///
 /// A cluster of [`replica`]s stays at cluster version 3 as long as its application's own version is 1.
-pub const CLUSTER_VERSION: u32 = 7;
+pub const CLUSTER_VERSION: u32 = 8;
 
 /// The cluster version of a restored cluster, and of a new cluster started with `--upgrade-trial`. Every release that
 /// has that flag can run this version, so rollback stays possible. The version rises once the members report that they

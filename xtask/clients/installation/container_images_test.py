@@ -55,7 +55,7 @@ def own_image(scratch):
     run(f"docker rm --force {OWN}; docker volume rm {OWN}")
 
     # Any user can run the image, and flags need no subcommand.
-    run(private("docker run -d --name kvd --user 4321 kvd:0.1.10 --name other"))
+    run(private("docker run -d --name kvd --user 4321 kvd:0.1.11 --name other"))
     soon(f"docker exec {OWN} kvctl put a 1")
     assert "other" in run(f"docker exec {OWN} kvctl member list")
     run(f"docker rm --force --volumes {OWN}")
@@ -149,7 +149,7 @@ def fixed_addresses():
 def change_of_the_image(scratch, stack):
     [[build]] = manual("etcd.md", "Change the image")
     run(build)
-    etcd, stand_in = f"{OWN}-original", private("kvd-etcd:0.1.10")
+    etcd, stand_in = f"{OWN}-original", private("kvd-etcd:0.1.11")
     run(private("docker run -d --name kvd --user 4321 ") + stand_in)
     soon(f"docker exec {OWN} etcdctl put a 1")
     run(f"docker rm --force {OWN}")
