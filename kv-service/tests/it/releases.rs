@@ -219,7 +219,7 @@ fn archives() -> Vec<String> {
     let files = fs::read_dir(fixtures()).expect("the directory exists").flatten();
     let names = files.map(|file| file.file_name().to_string_lossy().into_owned());
     let names: Vec<_> = names.filter(|name| name.ends_with(".tar.gz")).collect();
-    assert!(names.len() >= 80, "{names:?}");
+    assert!(names.len() >= 90, "{names:?}");
     names
 }
 
@@ -290,8 +290,8 @@ async fn the_backups_of_each_release_restore_and_accept_writes() {
 
 /// The quick run's share of the tests above.
 #[tokio::test]
-async fn a_cluster_of_release_0_1_9_opens_with_its_keys() {
-    let mut fixture = Fixture::unpack("b3fae264-snapshot.tar.gz");
+async fn a_cluster_of_release_0_1_10_opens_with_its_keys() {
+    let mut fixture = Fixture::unpack("0863bec7-snapshot.tar.gz");
     fixture.move_to_own_network();
     fixture.start();
     assert!(Some(fixture.export(1, "export").await) == fixture.text("expected.jsonl"));
@@ -327,13 +327,12 @@ fn the_compressed_backup_of_release_0_1_7_is_read_with_its_keys() {
 
 #[tokio::test]
 async fn an_undo_resumes_from_the_plan_file_of_a_release() {
-    let archives =
-        ["0039dea0-undo.tar.gz", "37b16055-undo.tar.gz", "b5382e0b-undo.tar.gz", "b3fae264-undo.tar.gz"];
-    join_all(archives.map(resume_undo)).await;
+    let releases = ["0039dea0", "37b16055", "b5382e0b", "b3fae264", "0863bec7"];
+    join_all(releases.map(resume_undo)).await;
 }
 
-async fn resume_undo(archive: &str) {
-    let mut fixture = Fixture::unpack(archive);
+async fn resume_undo(release: &str) {
+    let mut fixture = Fixture::unpack(&format!("{release}-undo.tar.gz"));
     fixture.move_to_own_network();
     fixture.start();
     assert!(!fixture.kvctl(1, "export").await.contains("lost/"));

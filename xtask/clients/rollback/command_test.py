@@ -244,6 +244,7 @@ def main():
         (an_earlier_release_rolls_back, "0039dea0-kvd-etcd"),
         (exports_of_a_release_install, "0039dea0-kvd-etcd"),
         *itertools.product(release_tests, ["37b16055-kvd-etcd", "b5382e0b-kvd-etcd", "b3fae264-kvd-etcd"]),
+        *itertools.product(release_tests, ["0863bec7-kvd-etcd"]),
     ):
         print(test.__name__, flush=True)
         with Site() as site:

@@ -200,7 +200,7 @@ mod tests {
             assert!(parse(line).is_err(), "{line}");
         }
         for line in
-            ["--compile", "images --from 0.1.8", "upgrade --seed 1", "undo --rounds 1", "library --bin-dir a"]
+            ["--compile", "images --from 0.1.9", "upgrade --seed 1", "undo --rounds 1", "library --bin-dir a"]
         {
             assert!(parse(line).unwrap().suite.selected().is_err(), "{line}");
         }

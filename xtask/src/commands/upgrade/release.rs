@@ -8,35 +8,29 @@ use anyhow::{Context, Result};
 
 use crate::{command, workspace};
 
-/// A release whose nodes can be peers of this one.
+/// A release from which the manual supports a rolling upgrade.
 #[derive(Clone, Copy, Debug, Default, clap::ValueEnum)]
 pub(crate) enum Release {
-    #[value(name = "0.1.6")]
-    V0_1_6,
-    #[value(name = "0.1.7")]
-    V0_1_7,
-    #[value(name = "0.1.8")]
-    V0_1_8,
-    #[default]
     #[value(name = "0.1.9")]
     V0_1_9,
+    #[default]
+    #[value(name = "0.1.10")]
+    V0_1_10,
 }
 
 impl Release {
     /// The highest cluster version that the release supports.
     pub(super) const fn cluster_version(self) -> u32 {
         match self {
-            Self::V0_1_6 => 5,
-            Self::V0_1_7 | Self::V0_1_8 | Self::V0_1_9 => 6,
+            Self::V0_1_9 => 6,
+            Self::V0_1_10 => 7,
         }
     }
 
     pub(super) const fn commit(self) -> &'static str {
         match self {
-            Self::V0_1_6 => "0039dea0",
-            Self::V0_1_7 => "37b16055",
-            Self::V0_1_8 => "b5382e0b",
             Self::V0_1_9 => "b3fae264",
+            Self::V0_1_10 => "0863bec7",
         }
     }
 }
