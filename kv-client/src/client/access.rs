@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::{Client, decode};
-use crate::command::{AccessChange, AccessList, RoleUsage, Secret};
+use crate::command::{AccessChange, AccessError, AccessList, RoleUsage, Secret};
 use crate::error::{Cause, Error, Problem};
 use crate::protocol::{BadRequest, Body, Refusal};
 
@@ -19,8 +19,17 @@ impl Client {
         change.check().map_err(|error| Error::NotApplied(Cause::Invalid(error)))?;
         let mut attempts = self.attempts();
         attempts.at_most_once = true;
-        self.call(&mut attempts, &Body::ChangeAccess(change), &Bytes::new(), decode::outcome).await?;
-        Ok(())
+        let disables = change == AccessChange::Disable;
+        let body = Body::ChangeAccess(change);
+        let mut result = self.call(&mut attempts, &body, &Bytes::new(), decode::outcome).await;
+        // Nodes refuse to disable authentication with an error that older clients can decode too.
+        if disables
+            && let Err(Error::NotApplied(Cause::Refused(refused))) = &mut result
+            && let Problem::Refused(Refusal::Access(error @ AccessError::RootNeeded)) = &mut refused.problem
+        {
+            *error = AccessError::RequiredByConfig;
+        }
+        result.map(drop)
     }
 
     /// Returns the users and roles. A user without the role `root` gets only its own name and roles.

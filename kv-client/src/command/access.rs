@@ -360,10 +360,16 @@ pub enum AccessError {
     /// The change would remove the user `root` or its role `root` while authentication is enabled.
     #[error("the user root must keep the root role while authentication is enabled")]
     RootNeeded,
+    /// Authentication cannot be disabled, because a member has the setting `initial-root-hash`.
+    #[error(
+        "authentication stays enabled while a member has initial-root-hash: remove that setting from each member's \
+         config file, restart the members one at a time, and try again"
+    )]
+    RequiredByConfig,
 }
 
 impl AccessError {
-    /// All variants. An encoded `Outcome` stores an error as its index in this array.
+    /// The variants that nodes send. An encoded `Outcome` stores an error as its index in this array.
     pub(super) const ALL: [Self; 14] = [
         Self::NoUser,
         Self::LoggedOut,

@@ -48,6 +48,7 @@ pub(super) const TUNING: &[&str] = &[
     "create-at-once",
     "discard-v2-keys",
     "history-size",
+    "initial-root-hash",
     "lease-drift",
     "log",
     "log-page-cache",

@@ -50,8 +50,8 @@ pub(crate) use init::{InitArgs, RotateCaArgs};
 pub(crate) use listen::ListenError;
 pub(crate) use location::Location;
 pub(crate) use node::{
-    BackupConfig, Config, ListenUrls, MembershipConfig, NetworkConfig, PolicyConfig, ServiceConfig,
-    TakeoverConfig, ThreadsConfig,
+    BackupConfig, Config, INITIAL_ROOT_SETTING, ListenUrls, MembershipConfig, NetworkConfig, PolicyConfig,
+    ServiceConfig, TakeoverConfig, ThreadsConfig,
 };
 pub(crate) use node_args::NodeArgs;
 pub(crate) use request_limits::RequestLimits;

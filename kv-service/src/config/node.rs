@@ -30,6 +30,9 @@ use crate::tasks::retention::Limits;
 /// costs more than handling a small request.
 const MAX_SHARED_THREAD_CORES: usize = 2;
 
+/// The key in the shared settings that says whether a node has this setting. The hash itself is never reported.
+pub(crate) const INITIAL_ROOT_SETTING: &str = "initial-root-hash";
+
 #[derive(Clone, Debug)]
 pub(crate) struct Config {
     pub(crate) name: String,
@@ -129,6 +132,7 @@ impl Config {
             ("quota", format!("{quota} B")),
             ("snapshot-every", self.snapshots.alignment.to_string()),
             ("snapshot-bytes", format!("{} B", self.snapshots.every_bytes)),
+            (INITIAL_ROOT_SETTING, self.service.initial_root.is_some().to_string()),
             ("token-ttl", or_none(self.policy.token_ttl.map(time))),
             ("token-ttl-from-login", self.policy.token_ttl_from_login.to_string()),
             ("upgrade-trial", self.membership.upgrade_trial.to_string()),

@@ -189,8 +189,8 @@ pub struct Settings {
     #[arg(long, env = "KV_PEER_TLS_ONLY", help_heading = PEER_TLS)]
     pub peer_tls_only: bool,
 
-    /// The bcrypt hash of root's first password. A cluster without users or roles serves no client until it has added
-    /// root and enabled authentication. Existing users take precedence
+    /// The bcrypt hash of root's first password. While it is set, the node serves no client without a login, and the
+    /// cluster enables authentication and refuses to disable it. A root that has a password keeps it
     #[arg(long, env = "KV_INITIAL_ROOT_HASH", value_name = "HASH", hide_env_values = true, help_heading = AUTH)]
     pub initial_root_hash: Option<String>,
     /// Idle time after which an authentication token expires [default: unlimited]

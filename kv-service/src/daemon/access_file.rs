@@ -3,14 +3,14 @@
 //! After a restart, a node serves its snapshot state until a leader tells it which later entries are committed. Without
 //! the access file, it could accept a deleted user or run with authentication disabled during that window.
 
-use kv_client::command::PasswordHash;
 use raft_core::storage::{Recovered, VoteFloor};
 use raft_core::types::LogIndex;
 
+use crate::config::Config;
 use crate::node::data_dir::{SideFiles, SmallFile};
 use crate::store::{Access, SharedAccess};
 
-pub(super) fn load(files: SideFiles, log: &Recovered, initial_root: Option<PasswordHash>) -> SharedAccess {
+pub(super) fn load(files: SideFiles, log: &Recovered, config: &Config) -> SharedAccess {
     let mut saved: Option<(LogIndex, Access)> = files.load(SmallFile::Access);
     // In release 0.1.4, a restore left the old access file behind. That file's log index is beyond the end of the new
     // log, so it would take precedence over later changes to users and roles unless it is removed.
@@ -22,7 +22,7 @@ pub(super) fn load(files: SideFiles, log: &Recovered, initial_root: Option<Passw
         );
         files.remove(SmallFile::Access);
     }
-    SharedAccess::durable(saved, initial_root, move |index, access| {
+    SharedAccess::durable(saved, config.service.initial_root.is_some(), move |index, access| {
         files.store(SmallFile::Access, &(index, access))
     })
 }

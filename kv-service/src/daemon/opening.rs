@@ -111,8 +111,7 @@ impl<F: Fs> PreparedNode<F> {
         profile.has_moved = has_moved(&opened, &local, &profile);
         let transport = transport_options(config, network);
         warn_of_scheme_mismatch(members, local.node_id, transport.addresses_need_certificate);
-        let access =
-            access_file::load(directory.side_files(), &opened.recovered, config.service.initial_root.clone());
+        let access = access_file::load(directory.side_files(), &opened.recovered, config);
         let preloaded = preload.finish(&directory, &opened, memory, wait_reason).await;
         first_start::await_turn(&directory, &local, (&**connector, peer_listener), config, wait_reason)
             .await?;

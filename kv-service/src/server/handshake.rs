@@ -247,7 +247,15 @@ async fn admit(
         None => match policy.certificate_user(access) {
             Some(user) => {
                 let users = service.confirmed_access().await.unwrap_or_else(|_unsure| service.access());
-                users.find(user).map_or(UserId::NONE, |(user, _)| user)
+                match users.find(user) {
+                    Some((user, _)) => user,
+                    None if users.awaits_secret() => {
+                        let reason = "the cluster has not enabled authentication yet".to_owned();
+                        let reason = service.login_obstacle().unwrap_or(reason);
+                        return Err(HelloRefusal::NotReady { name, reason });
+                    }
+                    None => UserId::NONE,
+                }
             }
             None => UserId::NONE,
         },

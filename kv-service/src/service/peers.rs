@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use kv_client::command::UserId;
+use kv_client::command::{PasswordHash, UserId};
 use kv_client::protocol::{
     self, Answer, BadRequest, Body, ChangeRefusal, NodeStatus, Reason, Refusal, decode_head, encode_head,
 };
@@ -66,6 +66,8 @@ pub(super) enum PeerRequest {
     Propose(Attempt, ForwardedRequest),
     /// A preferred member asks for leadership. Release 0.1.7 rejects this and all later variants.
     Lead(LeadRequest),
+    /// A member asks the leader to apply its `initial-root-hash`. Release 0.1.10 rejects this and all later variants.
+    RequireAuthentication(PasswordHash),
 }
 
 /// A client's request. The order of the fields is part of the protocol.
@@ -214,13 +216,14 @@ impl Handler for Service {
                 self.parts.forwarder.calls.peers().admit_recorded_address(member);
                 reply(began, false).send(self.response_with(&()));
             }
-            Ok(PeerRequest::Memory) if is_member => {
-                reply(began, false)
-                    .send(self.response_with(&self.parts.memory.report(self.parts.local.node_id)));
-            }
+            Ok(PeerRequest::Memory) if is_member => reply(began, false).send(self.memory_response()),
             Ok(PeerRequest::Lead(request)) if is_member => {
                 let reply = reply(began + PEER_STATUS_TIMEOUT, false);
                 spawn(async move { reply.send(service.serve_lead_request(request).await) });
+            }
+            Ok(PeerRequest::RequireAuthentication(password)) if is_member => {
+                reply(began, false).send(self.response_with(&()));
+                spawn(async move { service.propose_missing_changes(Some(&password)).await });
             }
             Ok(_) => reply(began, false).send(self.refused(Refusal::NotApplied(Reason::NoMember))),
             Err(_) => {
@@ -293,7 +296,11 @@ impl Service {
         self.response(Ok(Answer::MembersChanged), encode_head(tail).into())
     }
 
-    fn status_timeout(&self) -> Duration {
+    fn memory_response(&self) -> ServiceResponse {
+        self.response_with(&self.parts.memory.report(self.parts.local.node_id))
+    }
+
+    pub(super) fn status_timeout(&self) -> Duration {
         self.parts.forwarder.extend_for_latency(PEER_STATUS_TIMEOUT)
     }
 

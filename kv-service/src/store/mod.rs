@@ -283,7 +283,8 @@ impl Store {
 
     /// The users and roles that authorize reads. After a restart, they can be newer than the applied state.
     pub(crate) fn access_for_reads(&self) -> &Arc<Access> {
-        self.shared_access.newer_than(self.state.applied).unwrap_or(&self.state.access)
+        let newest = self.shared_access.newer_than(self.state.applied).unwrap_or(&self.state.access);
+        self.shared_access.in_force(newest)
     }
 
     /// The statistics of the store, in constant time.

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "the helpers fail the test that calls them")]
 
+mod authentication;
 mod contexts;
 mod expiry;
 mod first_start;
@@ -197,12 +198,6 @@ async fn the_initial_password_undoes_neither_a_change_nor_a_restore() {
     site.start_node(0, "prod/kvd.toml");
     assert_eq!(site.kvctl("--context new.context get key").await.succeeds().out, "value");
     site.as_root("get key").await.fails(7, &[]);
-
-    site.kvctl("--context new.context auth disable").await.succeeds();
-    site.nodes[0].kill();
-    site.start_node(0, "prod/kvd.toml");
-    site.kvctl(&format!("-e {} --tls-ca prod/ca.pem put key open", site.nodes[0].client)).await.succeeds();
-    site.nodes[0].wait_for_log("authentication is off although").await;
 }
 
 #[tokio::test]

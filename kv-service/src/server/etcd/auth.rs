@@ -119,7 +119,13 @@ pub(crate) async fn enable(mut call: Call, _: AuthEnableRequest) -> Result<AuthE
 
 pub(crate) async fn disable(mut call: Call, _: AuthDisableRequest) -> Result<AuthDisableResponse, Status> {
     let is_noop = !read_access_as_root(&mut call).await?.is_enabled();
-    Ok(AuthDisableResponse { header: change_unless(is_noop, call, AccessChange::Disable).await? })
+    match change_unless(is_noop, call, AccessChange::Disable).await {
+        Ok(header) => Ok(AuthDisableResponse { header }),
+        Err(status) if status == errors::access(AccessError::RootNeeded) => {
+            Err(Status::new(Code::FailedPrecondition, AccessError::RequiredByConfig.to_string()))
+        }
+        Err(status) => Err(status),
+    }
 }
 
 pub(crate) async fn add_user(

@@ -99,6 +99,8 @@ impl Api {
             let path = grpc_path.filter(|_| has_certificate).ok_or_else(errors::no_user)?;
             return match self.certificate_user().and_then(|name| access.find(name)) {
                 Some((user, _)) => Ok(self.for_user(user)),
+                // The node may not have its users yet, and clients treat a denial as final.
+                None if access.awaits_secret() => Err(errors::login_ended()),
                 None if GUEST_CALLS.contains(&path) => {
                     Ok(Arc::new(Self { user: UserId::CLUSTER, is_guest: true, ..Self::clone(&self) }))
                 }

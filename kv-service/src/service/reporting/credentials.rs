@@ -26,7 +26,6 @@ impl Service {
             )
         }));
         warnings.extend(self.locked_out_root());
-        warnings.extend(self.disabled_authentication());
         warnings.iter().map(|text| ProblemKind::Credentials.with_message(text)).collect()
     }
 
@@ -40,12 +39,6 @@ impl Service {
             && !access.awaits_secret()
             && access.needs_root_certificate();
         is_locked_out.then(|| text.to_owned())
-    }
-
-    fn disabled_authentication(&self) -> Option<String> {
-        let text = "authentication is off although the node has --initial-root-hash, so every client has full access: \
-            run kvctl auth enable, or remove that setting";
-        (self.parts.config.initial_root.is_some() && !self.access().is_enabled()).then(|| text.to_owned())
     }
 
     pub(super) fn refused_files(&self) -> BTreeSet<RefusedFile> {

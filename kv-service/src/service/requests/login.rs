@@ -6,13 +6,14 @@
 mod management;
 mod password;
 mod queue;
+mod required;
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 
 use kv_client::command::{
-    AccessChange, AccessError, Command, MAX_PASSWORD_BYTES, Outcome, PasswordHash, Secret, UserId,
+    AccessChange, AccessError, MAX_PASSWORD_BYTES, Outcome, PasswordHash, Secret, UserId,
 };
 use kv_client::protocol::{Answer, Body, Credentials, Reason, Refusal, encode_head};
 use parking_lot::Mutex;
@@ -25,7 +26,7 @@ use crate::limits::{
     LOGIN_WARNING_INTERVAL, MAX_CACHED_LOGINS,
 };
 use crate::node::poller::Poller;
-use crate::service::{Service, Shared};
+use crate::service::Service;
 use crate::store::token::user_of;
 use crate::store::{Access, VERSION_3};
 use password::{ExpectedHash, hash, lookup_hash, verify};
@@ -45,6 +46,8 @@ pub(in crate::service) struct Logins {
     /// One lock per login being verified. Identical logins wait on it instead of occupying queue slots.
     running: Mutex<HashMap<Login, Weak<tokio::sync::Mutex<()>>>>,
     failures: Mutex<Failures>,
+    /// Held while the leader proposes missing changes. A repeated `Enable` would log all clients out.
+    proposing: tokio::sync::Mutex<()>,
 }
 
 /// Rate-limits the warnings about failed logins.
@@ -105,14 +108,12 @@ impl Service {
     }
 
     /// Takes a snapshot whenever users or roles change, because after a restart an older release enforces the
-    /// permissions in its snapshot until it finds a leader. Also completes the users of a new or restored cluster.
-    /// Returns when the node stops.
+    /// permissions in its snapshot until it finds a leader. Returns when the node stops.
     pub(crate) async fn snapshot_on_access_changes(&self) {
         let (node, mut was_enabled) = (&self.parts.node, self.access().is_enabled());
         let mut poller = Poller::new(node);
         loop {
-            poller.wait(ACCESS_CHECK_INTERVAL, self.access().awaits_secret()).await;
-            self.propose_missing_changes().await;
+            poller.wait(ACCESS_CHECK_INTERVAL, false).await;
             let access = self.access();
             was_enabled |= access.is_enabled();
             if was_enabled {
@@ -121,24 +122,6 @@ impl Service {
                     node.trigger_snapshot().await;
                     sleep(ACCESS_SAVE_INTERVAL).await;
                 }
-            }
-        }
-    }
-
-    /// On the leader, proposes the initial `root` of a new cluster, or the token-signing secret of a restored one.
-    async fn propose_missing_changes(&self) {
-        let Shared { access, clock, .. } = &self.parts.shared;
-        // The clock is anchored once this node has applied all entries of earlier terms, including any change that an
-        // earlier leader made.
-        while let Ok(term) = self.leader_term()
-            && clock.is_anchored(term)
-            && let Some(change) = access.missing_change()
-        {
-            let command =
-                Command::ChangeAccess { secret: Box::new(rand::random()), change: Box::new(change) };
-            match clock.propose(&self.parts.node, term, &command).await {
-                Ok(applied) if applied.reply.outcome == Outcome::Done => {}
-                failed => return tracing::debug!(?failed, "cannot enable authentication yet; retrying"),
             }
         }
     }

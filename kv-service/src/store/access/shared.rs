@@ -4,7 +4,7 @@
 //! stay in force until log replay reaches the index at which they were saved, so replay never revives a revoked permission.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use kv_client::command::{AccessChange, PasswordHash};
 use raft_core::types::LogIndex;
@@ -17,6 +17,8 @@ use super::Access;
 #[derive(Clone, Default)]
 pub struct SharedAccess(Arc<Published>);
 
+static LOCKED: LazyLock<Arc<Access>> = LazyLock::new(|| Arc::new(Access::locked()));
+
 /// Persists the rules as of a log entry.
 type Save = Box<dyn Fn(LogIndex, &Access) + Send + Sync>;
 
@@ -26,48 +28,49 @@ struct Published {
     /// The rules saved before the restart, with their log index.
     saved: Option<(LogIndex, Arc<Access>)>,
     save: Option<Save>,
-    /// The first password of `root`, if the cluster must start with authentication.
-    initial_root: Option<PasswordHash>,
+    /// Whether this node has `initial-root-hash`.
+    requires_authentication: bool,
 }
 
 impl SharedAccess {
     pub(crate) fn durable(
         saved: Option<(LogIndex, Access)>,
-        initial_root: Option<PasswordHash>,
+        requires_authentication: bool,
         save: impl Fn(LogIndex, &Access) + Send + Sync + 'static,
     ) -> Self {
         let saved = saved.map(|(index, access)| (index, Arc::new(access)));
         let current =
             watch::Sender::new(saved.as_ref().map(|(_, access)| Arc::clone(access)).unwrap_or_default());
-        Self(Arc::new(Published { current, saved, save: Some(Box::new(save)), initial_root }))
+        Self(Arc::new(Published { current, saved, save: Some(Box::new(save)), requires_authentication }))
     }
 
     /// The users and roles after the last applied entry.
     #[must_use]
     pub fn get(&self) -> Arc<Access> {
-        self.in_force(&self.0.current.borrow())
+        Arc::clone(self.in_force(&self.0.current.borrow()))
     }
 
-    /// Every check of a client goes through here, so none is served before `root` exists.
-    fn in_force(&self, applied: &Arc<Access>) -> Arc<Access> {
-        if self.0.initial_root.is_some() && applied.awaits_initial_root() {
-            return Arc::new(Access::locked());
-        }
-        Arc::clone(applied)
+    /// The rules by which this node checks its clients. Applying an entry uses `applied` itself.
+    ///
+    /// Invariant (never open): a node with `initial-root-hash` admits nobody while authentication is disabled.
+    pub(in crate::store) fn in_force<'a>(&self, applied: &'a Arc<Access>) -> &'a Arc<Access> {
+        if self.0.requires_authentication && !applied.is_enabled() { &LOCKED } else { applied }
     }
 
-    /// The change that the leader must propose before anyone can log in, if any.
-    pub(crate) fn missing_change(&self) -> Option<AccessChange<PasswordHash>> {
+    /// The change that the leader must propose next, if any. `initial_root` is a member's `initial-root-hash`.
+    pub(crate) fn missing_change(
+        &self,
+        initial_root: Option<&PasswordHash>,
+    ) -> Option<AccessChange<PasswordHash>> {
         let applied = self.0.current.borrow();
-        if applied.awaits_secret() {
-            return Some(AccessChange::Enable);
-        }
-        applied.initial_step(self.0.initial_root.as_ref()?)
+        // Any change creates the secret, after which clients can log in. So `root` gets its password first.
+        let step = initial_root.and_then(|password| applied.initial_step(password));
+        step.or_else(|| applied.awaits_secret().then_some(AccessChange::Enable))
     }
 
     pub(crate) async fn wait_until(&self, mut condition: impl FnMut(&Access) -> bool) {
         // The wait cannot fail, because this value holds the sender.
-        drop(self.0.current.subscribe().wait_for(|applied| condition(&self.in_force(applied))).await);
+        drop(self.0.current.subscribe().wait_for(|applied| condition(self.in_force(applied))).await);
     }
 
     /// Whether rule changes are persisted, and therefore block on disk I/O.

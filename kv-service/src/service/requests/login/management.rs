@@ -22,6 +22,13 @@ impl Service {
     ) {
         let service = Arc::clone(self);
         spawn(async move {
+            if change == AccessChange::Disable {
+                match reply.wait(Box::pin(service.check_may_disable())).await {
+                    Some(Ok(())) => {}
+                    Some(Err(refusal)) => return reply.send(service.refused(refusal)),
+                    None => return,
+                }
+            }
             let supports_bcrypt = service.cluster_version() >= Some(VERSION_3);
             let bcrypt_cost = service.parts.config.bcrypt_cost.filter(|_| supports_bcrypt);
             let hashing = Box::pin(service.logins.hash_password(change, bcrypt_cost));
