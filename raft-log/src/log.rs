@@ -141,6 +141,7 @@ impl<F: Fs> SegmentedLog<F> {
     }
 
     fn report_durable(&self, durable: Option<WriteId>) {
+        self.writer.stats.set_waiting_for_space(self.is_waiting_for_space());
         if let Some(id) = durable {
             (self.sink)(LogEvent::Durable(id));
         }

@@ -1,5 +1,7 @@
 //! Counters for the operator.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use raft_core::metrics::{Counter, Histogram};
 
 /// What the log has done since it was opened. Each counter is exact, but reading several counters is not
@@ -41,9 +43,20 @@ pub struct LogStats {
     pub reads: Counter,
     /// Reads that found corrupt entries. If this is not 0, check the disk.
     pub damaged_reads: Counter,
+    is_waiting_for_space: AtomicBool,
 }
 
 impl LogStats {
+    /// Whether a write is waiting for disk space now. The log reports a full disk earlier, while it still stores entries.
+    #[must_use]
+    pub fn is_waiting_for_space(&self) -> bool {
+        self.is_waiting_for_space.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_waiting_for_space(&self, is_waiting: bool) {
+        self.is_waiting_for_space.store(is_waiting, Ordering::Relaxed);
+    }
+
     /// Implements [`LogStore::written_bytes`](raft_core::storage::LogStore::written_bytes).
     pub(crate) fn total_bytes(&self) -> u64 {
         self.bytes_recovered.get() + self.bytes_written.get()

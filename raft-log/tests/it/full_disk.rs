@@ -195,12 +195,16 @@ fn the_log_continues_with_short_segments_and_needs_a_permit_for_the_reserve() {
     reserve.set_permits(0);
     let events = [1, 2, 3, 4].map(|id| {
         opening.log.submit(entry(id));
-        format!("{} {}", format_events(&opening.run()), reserve.take_shortage())
+        let events = format_events(&opening.run());
+        // The disk is reported as full one write before a write has to wait.
+        assert_eq!(opening.log.stats().is_waiting_for_space(), id == 4);
+        format!("{events} {}", reserve.take_shortage())
     });
     assert_eq!(events, ["D1 false", "D2 false", "full D3 true", " true"]);
     assert_eq!(free(), reserved);
     reserve.set_permits(1);
     assert_eq!((format_events(&opening.run()), free()), ("D4".into(), reserved - SHORT));
+    assert!(!opening.log.stats().is_waiting_for_space());
     opening.log.submit(entry(5));
     assert_eq!(format_events(&opening.run()), "", "the permit is used");
 }

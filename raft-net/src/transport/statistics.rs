@@ -28,6 +28,8 @@ pub struct Statistics {
     pub connect_failures: Counter,
     /// Incoming connections that this node refused or that failed during the handshake.
     pub callers_refused: Counter,
+    /// Incoming snapshot transfers that failed because this node's disk had no space for the snapshot.
+    pub snapshots_without_space: Counter,
 }
 
 /// Traffic counters for one peer.

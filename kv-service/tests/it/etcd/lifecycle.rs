@@ -260,6 +260,50 @@ async fn a_member_whose_disk_alone_is_full_takes_no_etcd_clients_until_it_has_sp
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
+async fn a_member_without_space_for_the_leaders_snapshot_takes_no_etcd_clients() {
+    let mut cluster = Cluster::plan(3, &["--snapshot-every=16", "--snapshot-bytes=1MiB", "--log-retain=0"]);
+    let Some(_disk) = SmallDisk::mount(&cluster.nodes[0].dir, 8) else {
+        return eprintln!("SKIPPED: mounting a small file system needs root");
+    };
+    cluster.nodes.iter_mut().for_each(Node::start);
+    cluster.settle().await;
+    cluster.nodes[0].kill();
+    let client = cluster.client_through(&[1, 2]);
+    for number in 0..400 {
+        client.put(format!("filler/{number}"), vec![1; 100_000]).await.unwrap();
+    }
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_for_log("takes no etcd clients, because its disk is full").await;
+    assert_closes_etcd_connections(&cluster.nodes[0]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_slow_member_with_a_nearly_full_disk_keeps_its_etcd_clients() {
+    let mut cluster = Cluster::plan(3, &["--log-segment=16MiB"]);
+    // The disk holds one segment, but not the next one.
+    let Some(_disk) = SmallDisk::mount(&cluster.nodes[0].dir, 24) else {
+        return eprintln!("SKIPPED: mounting a small file system needs root");
+    };
+    cluster.nodes.iter_mut().for_each(Node::start);
+    cluster.settle().await;
+    let node = &cluster.nodes[0];
+    let client = cluster.client_through(&[1, 2]);
+    eventually("a nearly full disk", async || {
+        client.put("filler", vec![1; 1_000_000]).await.unwrap();
+        node.log().contains("not enough disk space for the log").then_some(())
+    })
+    .await;
+    client.put("key", "before").await.unwrap();
+    node.wait_for_value("key", b"before").await;
+    let Some(_slow) = crate::slow::disk(node, Duration::from_secs(3)).await else { return };
+    client.put("key", "after").await.unwrap();
+    node.wait_for_value("key", b"after").await;
+    assert!(!node.log().contains("takes no etcd clients"));
+}
+
+#[tokio::test]
 async fn a_running_member_without_a_quorum_paces_grpc_retries_and_keeps_its_local_reads_and_watches() {
     let mut cluster = Cluster::start(3);
     cluster.settle().await;

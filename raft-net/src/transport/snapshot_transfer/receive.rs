@@ -122,6 +122,11 @@ impl Receiving<'_> {
     /// received.
     async fn run(&mut self) -> Result<u64, TransferError> {
         let outcome = self.receive().await;
+        if let Err(TransferError::Sink { source, .. }) = &outcome
+            && matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+        {
+            self.shared.statistics.snapshots_without_space.add(1);
+        }
         if let Some(sink) = self.sink.take() {
             let dropped = spawn_blocking(move || drop(sink)).await;
             dropped.map_err(|panicked| sink_failed("drop", panicked.into()))?;
