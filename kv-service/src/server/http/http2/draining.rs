@@ -28,18 +28,21 @@ impl DrainingStreams {
 
     /// Discards `bytes` of a request. Returns `false` if the stream is not being drained.
     pub(super) fn receive(&mut self, id: u32, bytes: usize, is_last: bool, out: &mut Output) -> bool {
-        if is_last {
-            return self.remove(id);
+        if !self.0.contains_key(&id) {
+            return false;
         }
-        let is_known = self.0.contains_key(&id);
-        if is_known && bytes > 0 {
+        if is_last {
+            self.remove(id);
+            // If the response arrived before the request was sent, curl 7.88 notices the closed stream only on its next frame.
+            out.ping();
+        } else if bytes > 0 {
             out.window_update(id, bytes as u32);
         }
-        is_known
+        true
     }
 
-    pub(super) fn remove(&mut self, id: u32) -> bool {
-        self.0.remove(&id).is_some()
+    pub(super) fn remove(&mut self, id: u32) {
+        self.0.remove(&id);
     }
 
     /// Resets the streams whose requests have not ended in time.

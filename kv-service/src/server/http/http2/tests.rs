@@ -289,6 +289,15 @@ fn a_client_can_finish_a_request_that_the_node_has_answered_early() {
     assert_eq!(peer.take(RST_STREAM), [0, 0, 0, Code::StreamClosed as u8]);
 }
 
+#[test]
+fn the_end_of_a_request_that_was_answered_early_is_followed_by_a_frame() {
+    let mut peer = Peer::new();
+    peer.send(HEADERS, END_HEADERS, 1, &[POST, b"\0\x05early\0"].concat());
+    assert!(peer.take(PING).is_empty());
+    peer.send(DATA, END_STREAM, 1, b"body");
+    assert_eq!(peer.take(PING), [0; 8]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn draining_after_early_responses_is_bounded_in_count_and_time() {
     let mut peer = Peer::new();
