@@ -103,7 +103,7 @@ impl Node {
         let Ok(address) = started_rx.await else {
             return Err(match exit_rx.await {
                 Ok(Err(RunError::Start(error))) => *error,
-                _ => StartError::Runtime(io::Error::other("the node's thread panicked")),
+                _ => StartError::Panicked,
             });
         };
         Ok(Self { address, clients, connector, stop, exit_rx })

@@ -160,6 +160,9 @@ pub enum StartError {
     /// The runtime cannot start.
     #[error("cannot start the runtime: {0}; raise the open-file limit (ulimit -n)")]
     Runtime(#[source] io::Error),
+    /// The thread of an embedded node panicked.
+    #[error("the node's thread panicked; its panic message on standard error has the cause")]
+    Panicked,
     /// The signal handlers cannot be installed.
     #[error("cannot install signal handlers: {0}")]
     Signals(#[source] io::Error),
