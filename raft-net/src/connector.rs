@@ -10,7 +10,7 @@ mod unix;
 pub use memory::{MemoryListener, MemoryNetwork};
 #[cfg(feature = "tls")]
 pub(crate) use refusal_log::RefusalLog;
-pub use tcp::{PeerConnector, TcpConnector, TcpListener};
+pub use tcp::{PeerConnector, TcpConnector, TcpListener, socket_addresses};
 pub use unix::{UNIX_PREFIX, UnixListener};
 
 use std::io;

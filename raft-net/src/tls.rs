@@ -130,13 +130,14 @@ impl Tls {
     }
 }
 
-/// The host part of an address. For a Unix socket, this is `localhost` unless the file is named `HOST:PORT`.
+/// The host part of an address, without an IPv6 zone. For a Unix socket, this is `localhost` unless the file is named `HOST:PORT`.
 fn host(address: &str) -> &str {
     let (name, default) = match address.strip_prefix(UNIX_PREFIX) {
         Some(path) => (path.rsplit_once('/').map_or(path, |(_directory, file)| file), "localhost"),
         None => (address, address),
     };
-    name.rsplit_once(':').map_or(default, |(host, _port)| host).trim_matches(['[', ']'])
+    let host = name.rsplit_once(':').map_or(default, |(host, _port)| host).trim_matches(['[', ']']);
+    host.split_once('%').map_or(host, |(ip, _zone)| ip)
 }
 
 /// Which connecting peers (*callers*) a [`TlsListener`] accepts.

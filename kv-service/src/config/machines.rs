@@ -1,6 +1,8 @@
 //! `--machines`: finds this machine in the list, so that all nodes can share one config file.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+
+use raft_net::connector::socket_addresses;
 
 use super::settings::{DEFAULT_CLIENT, DEFAULT_NAME, DEFAULT_PEER};
 use super::{Address, ConfigError, Settings};
@@ -8,8 +10,8 @@ use super::{Address, ConfigError, Settings};
 /// A listed machine.
 struct Machine<'a> {
     host: &'a str,
-    /// Empty if the name does not resolve.
-    addresses: Vec<IpAddr>,
+    /// Empty if the name does not resolve. Unlike an `IpAddr`, each has its IPv6 zone.
+    addresses: Vec<SocketAddr>,
 }
 
 impl Settings {
@@ -25,10 +27,12 @@ impl Settings {
             None => find_own(&machines, &rustix::system::uname().nodename().to_string_lossy())?,
         };
         // A host name may resolve to a loopback address here, and an address behind NAT is not local.
-        let listen = own.parse().ok().filter(|ip| is_local(*ip)).unwrap_or_else(|| wildcard(&machines));
+        let is_own_address =
+            split_zone(&own).0.parse::<IpAddr>().is_ok() && resolve(&own).into_iter().any(is_local);
+        let listen = if is_own_address { own.clone() } else { wildcard(&machines).to_string() };
         for (address, default) in [(&mut self.client, DEFAULT_CLIENT), (&mut self.peer, DEFAULT_PEER)] {
             if address.as_str() == default {
-                *address = address.with_host(&listen.to_string());
+                *address = address.with_host(&listen);
             }
         }
         self.advertise_client.get_or_insert_with(|| self.client.with_host(&own));
@@ -47,8 +51,9 @@ pub(super) fn parse_host(text: &str) -> Result<String, String> {
     let host = text.trim().trim_matches(['[', ']']);
     let is_name = host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
         && host.bytes().any(|byte| byte.is_ascii_alphabetic());
-    match host.parse::<IpAddr>() {
-        Ok(ip) if !ip.is_unspecified() => Ok(ip.to_string()),
+    let (ip, zone) = split_zone(host);
+    match ip.parse::<IpAddr>() {
+        Ok(ip) if !ip.is_unspecified() && (zone.is_empty() || ip.is_ipv6()) => Ok(format!("{ip}{zone}")),
         Err(_) if is_name => Ok(host.to_ascii_lowercase()),
         _ => {
             Err(format!("{text:?} is not a machine (expected an IP address or a host name, without a port)"))
@@ -56,39 +61,57 @@ pub(super) fn parse_host(text: &str) -> Result<String, String> {
     }
 }
 
-fn resolve(host: &str) -> Vec<IpAddr> {
-    (host, 0).to_socket_addrs().into_iter().flatten().map(|socket| socket.ip()).collect()
+/// Splits `fe80::1%eth0` before the `%`.
+fn split_zone(host: &str) -> (&str, &str) {
+    host.split_at(host.find('%').unwrap_or(host.len()))
+}
+
+fn resolve(host: &str) -> Vec<SocketAddr> {
+    socket_addresses(&join_host_and_port(host, "0")).unwrap_or_default()
+}
+
+fn join_host_and_port(host: &str, port: &str) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 /// Returns the listed host that is this machine, or else the address from which this machine reaches the list.
 fn find_own(machines: &[Machine<'_>], hostname: &str) -> Result<String, ConfigError> {
     let first_label = |name: &str| name.split('.').next().map(str::to_ascii_lowercase);
-    let is_own = |machine: &&Machine<'_>| match &machine.addresses[..] {
-        // The name of a new pod takes a while to resolve.
-        [] => first_label(machine.host) == first_label(hostname),
-        addresses => addresses.iter().copied().any(is_local),
+    let hosts_where = |is_own: &dyn Fn(&Machine<'_>) -> bool| {
+        Vec::from_iter(machines.iter().filter(|machine| is_own(machine)).map(|machine| machine.host))
     };
-    let own = Vec::from_iter(machines.iter().filter(is_own).map(|machine| machine.host));
+    let mut own = hosts_where(&|machine| machine.addresses.iter().copied().any(is_local));
+    if own.is_empty() {
+        // The name of a new pod takes a while to resolve. A similar name proves less than an address, so it comes second.
+        own = hosts_where(&|machine| {
+            machine.addresses.is_empty() && first_label(machine.host) == first_label(hostname)
+        });
+    }
     match own[..] {
         [host] => Ok(host.to_owned()),
-        [] => {
-            let mut addresses = machines.iter().flat_map(|machine| &machine.addresses);
-            let source = addresses.find_map(|target| source_address(unspecified(*target), *target));
-            source.map(|ip| ip.to_string()).ok_or(ConfigError::NoRouteToMachines)
-        }
+        [] => machines.iter().find_map(route_to).ok_or(ConfigError::NoRouteToMachines),
         _ => Err(ConfigError::SeveralMachines { own: own.join(", ") }),
     }
 }
 
+/// The address from which this machine reaches `machine`, in the same zone.
+fn route_to(machine: &Machine<'_>) -> Option<String> {
+    let from_any =
+        |target: &SocketAddr| source_address(SocketAddr::new(unspecified(target.ip()), 0), *target);
+    let source = machine.addresses.iter().find_map(from_any)?;
+    Some(format!("{source}{}", split_zone(machine.host).1))
+}
+
 /// Binding alone proves nothing where `ip_nonlocal_bind` is set, so this also asks for a route.
-fn is_local(ip: IpAddr) -> bool {
-    source_address(ip, ip).is_some()
+fn is_local(address: SocketAddr) -> bool {
+    source_address(address, address).is_some()
 }
 
 /// Asks the kernel for a route. Connecting a UDP socket sends nothing.
-fn source_address(bound: IpAddr, target: IpAddr) -> Option<IpAddr> {
-    let socket = UdpSocket::bind((bound, 0)).ok()?;
-    socket.connect(SocketAddr::new(target, 1)).ok()?;
+fn source_address(bound: SocketAddr, mut target: SocketAddr) -> Option<IpAddr> {
+    let socket = UdpSocket::bind(bound).ok()?;
+    target.set_port(1);
+    socket.connect(target).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
 
@@ -99,14 +122,14 @@ fn unspecified(family: IpAddr) -> IpAddr {
 /// IPv4, unless the machines have only IPv6 addresses.
 fn wildcard(machines: &[Machine<'_>]) -> IpAddr {
     let addresses = machines.iter().flat_map(|machine| &machine.addresses);
-    addresses.copied().map(unspecified).min().unwrap_or(Ipv4Addr::UNSPECIFIED.into())
+    addresses.map(|address| unspecified(address.ip())).min().unwrap_or(Ipv4Addr::UNSPECIFIED.into())
 }
 
 impl Address {
     /// Keeps the port, and replaces the host.
     pub(crate) fn with_host(&self, host: &str) -> Self {
         let (_, port) = self.parts();
-        Self(if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
+        Self(join_host_and_port(host, port))
     }
 }
 
@@ -165,6 +188,14 @@ mod tests {
     }
 
     #[test]
+    fn a_link_local_machine_keeps_its_zone_except_in_certificates() {
+        let node = placed(&["FE80::1%lo"], |node| node.machine = Some("[fe80::1%lo]".into())).unwrap();
+        assert_eq!(node.peer_address().as_str(), "[fe80::1%lo]:7201");
+        assert_eq!(node.peer_address().parts(), ("fe80::1", "7201"));
+        assert!(!node.join_existing);
+    }
+
+    #[test]
     fn several_matches_and_a_port_are_errors() {
         let several = placed(&["127.0.0.8", "127.0.0.9"], |_| {}).unwrap_err().to_string();
         assert!(several.contains("127.0.0.8, 127.0.0.9") && several.contains("--machine"), "{several}");
@@ -178,5 +209,12 @@ mod tests {
         let pods = ["kvd-0.kvd", "kvd-1.kvd"].map(|host| Machine { host, addresses: Vec::new() });
         assert_eq!(find_own(&pods, "kvd-1"), Ok("kvd-1.kvd".to_owned()));
         assert_eq!(find_own(&pods, "kvd-10"), Err(ConfigError::NoRouteToMachines));
+    }
+
+    #[test]
+    fn a_local_address_outweighs_an_unresolved_machine_with_the_same_hostname() {
+        let here = Machine { host: "db.east", addresses: resolve("127.0.0.9") };
+        let gone = Machine { host: "db.west", addresses: Vec::new() };
+        assert_eq!(find_own(&[here, gone], "db"), Ok("db.east".to_owned()));
     }
 }

@@ -65,8 +65,7 @@ fn generate(port: &Port) -> Result<CertifiedKey<KeyPair>, TlsError> {
     let addresses = port.urls.iter().map(|url| url.address().reachable()).chain([port.advertised.clone()]);
     let mut hosts = vec!["localhost".to_owned()];
     for address in addresses {
-        let Some((host, _port)) = address.as_str().rsplit_once(':') else { continue };
-        let host = host.trim_matches(['[', ']']).to_owned();
+        let host = address.parts().0.to_owned();
         if host.is_ascii() && !host.contains('/') && !hosts.contains(&host) {
             hosts.push(host);
         }

@@ -65,10 +65,11 @@ impl Address {
         self.0.strip_prefix(UNIX_PREFIX)
     }
 
-    /// Returns the host without brackets, and the port.
+    /// Returns the host without brackets or an IPv6 zone, and the port.
     pub(crate) fn parts(&self) -> (&str, &str) {
         let (host, port) = self.0.rsplit_once(':').unwrap_or_default();
-        (host.trim_matches(['[', ']']), port)
+        let host = host.trim_matches(['[', ']']);
+        (host.split_once('%').map_or(host, |(ip, _zone)| ip), port)
     }
 }
 

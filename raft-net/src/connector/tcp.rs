@@ -1,7 +1,7 @@
 //! Byte streams over TCP.
 
 use std::io;
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::{Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -58,7 +58,7 @@ pub struct PeerConnector;
 impl Connector for PeerConnector {
     async fn connect(&self, address: &str) -> io::Result<BoxStream> {
         let connecting = connect(address, PEER_TIMEOUT);
-        if address.parse::<SocketAddr>().is_err() {
+        if address.parse::<SocketAddr>().is_err() && ZonedAddress::parse(address).is_none() {
             return connecting.await;
         }
         // Without a DNS lookup, only the kernels take part, so a slow process needs no extra time. Waiting longer
@@ -78,14 +78,65 @@ async fn resolve(address: &str) -> io::Result<Vec<String>> {
     if address.starts_with(UNIX_PREFIX) {
         return Ok(vec![address.to_owned()]);
     }
-    Ok(lookup_host(address).await?.map(|resolved| resolved.to_string()).collect())
+    Ok(look_up(address).await?.iter().map(SocketAddr::to_string).collect())
+}
+
+/// Resolves `HOST:PORT` as the connectors and listeners do, and blocks during a DNS lookup. An IPv6 address may have a zone,
+/// as in `[fe80::1%eth0]:7101`, or as in a URL, `[fe80::1%25eth0]:7101`.
+///
+/// # Errors
+/// The address is invalid, or its host or network interface is unknown.
+pub fn socket_addresses(address: &str) -> io::Result<Vec<SocketAddr>> {
+    match ZonedAddress::parse(address) {
+        Some(zoned) => zoned.resolve(),
+        None => Ok(address.to_socket_addrs()?.collect()),
+    }
+}
+
+async fn look_up(address: &str) -> io::Result<Vec<SocketAddr>> {
+    match ZonedAddress::parse(address) {
+        Some(zoned) => zoned.resolve(),
+        None => Ok(lookup_host(address).await?.collect()),
+    }
+}
+
+/// An IPv6 address with a zone, which is a network interface. The standard library parses only the interface's index.
+struct ZonedAddress<'a> {
+    ip: Ipv6Addr,
+    zone: &'a str,
+    port: u16,
+}
+
+impl<'a> ZonedAddress<'a> {
+    fn parse(address: &'a str) -> Option<Self> {
+        let (host, port) = address.strip_prefix('[')?.rsplit_once("]:")?;
+        let (ip, zone) = host.split_once('%')?;
+        Some(Self { ip: ip.parse().ok()?, zone, port: port.parse().ok()? })
+    }
+
+    /// A URL writes `%` as `%25`, and an address keeps the spelling of its URL. So a zone that starts with `25` has two
+    /// readings, and both are tried. `[RFC 6874 §2]`
+    fn resolve(&self) -> io::Result<Vec<SocketAddr>> {
+        let Self { ip, zone, port } = *self;
+        let mut resolved = Vec::new();
+        for zone in [Some(zone), zone.strip_prefix("25")].into_iter().flatten() {
+            // The C library reads the zone of a numeric host without a DNS lookup.
+            resolved.extend((format!("{ip}%{zone}"), port).to_socket_addrs().into_iter().flatten());
+        }
+        if resolved.is_empty() {
+            let text =
+                format!("the zone {zone:?} of {ip} is not a network interface of this machine (see ip link)");
+            return Err(io::Error::new(io::ErrorKind::NotFound, text));
+        }
+        Ok(resolved)
+    }
 }
 
 async fn connect(address: &str, timeout: Duration) -> io::Result<BoxStream> {
     if let Some(path) = address.strip_prefix(UNIX_PREFIX) {
         return Ok(Box::new(UnixStream::connect(path).await?));
     }
-    let stream = TcpStream::connect(address).await?;
+    let stream = TcpStream::connect(&*look_up(address).await?).await?;
     set_socket_options(&stream, timeout)?;
     Ok(Box::new(stream))
 }
@@ -103,7 +154,7 @@ impl TcpListener {
     /// # Errors
     /// The operating system's error: the port is in use, the address does not exist, or permission is denied.
     pub async fn bind(address: &str) -> io::Result<Self> {
-        let listener = tokio::net::TcpListener::bind(address).await?;
+        let listener = tokio::net::TcpListener::bind(&*look_up(address).await?).await?;
         rustix::net::listen(&listener, BACKLOG)?;
         Ok(Self { listener, timeout: CLIENT_TIMEOUT })
     }
@@ -205,6 +256,18 @@ mod tests {
         stream.writable().await.expect("an empty buffer");
         let accepted: usize = std::iter::from_fn(|| stream.try_write(&[0; 16 << 10]).ok()).sum();
         assert!(accepted <= 3 * MAX_UNSENT_BYTES as usize, "{accepted} bytes");
+    }
+
+    /// The loopback interface has index 1 in every network namespace.
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn a_zone_is_a_name_or_an_index_in_either_spelling() {
+        for zone in ["lo", "25lo", "1", "251"] {
+            let resolved = TcpConnector.resolve(&format!("[fe80::1%{zone}]:7")).await.expect("an interface");
+            assert!(resolved.contains(&"[fe80::1%1]:7".to_owned()), "{zone}: {resolved:?}");
+        }
+        let unknown = socket_addresses("[fe80::1%absent]:7").expect_err("no such interface");
+        assert!(unknown.to_string().contains("not a network interface"), "{unknown}");
     }
 
     #[tokio::test]

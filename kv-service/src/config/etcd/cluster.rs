@@ -1,7 +1,8 @@
 //! Parses the etcd flags for a node's name, data directory and initial cluster, which `etcd` and `etcdutl` share.
 
 use std::collections::BTreeSet;
-use std::net::ToSocketAddrs;
+
+use raft_net::connector::socket_addresses;
 
 use super::flag_values::FlagValues;
 use crate::config::Url;
@@ -115,6 +116,6 @@ pub(super) fn entries(values: &FlagValues) -> Result<Vec<(String, Url)>, String>
 
 fn resolve_to_same_address(one: &Url, other: &Url) -> bool {
     let resolve =
-        |url: &Url| url.address().as_str().to_socket_addrs().into_iter().flatten().collect::<BTreeSet<_>>();
+        |url: &Url| socket_addresses(url.address().as_str()).into_iter().flatten().collect::<BTreeSet<_>>();
     one.is_encrypted() == other.is_encrypted() && !resolve(one).is_disjoint(&resolve(other))
 }
