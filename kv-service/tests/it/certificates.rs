@@ -44,8 +44,13 @@ async fn each_port_accepts_only_its_own_ca() {
     let (client, peer, node) = (client_ca.node(&cluster), peer_ca.node(&cluster), &cluster.nodes[0]);
     let command = format!("put key value --tls-ca {} {}", client_ca.file(), client.flags("tls"));
     cluster.kvctl(&words(&format!("{command} --tls-verify-host"))).await.succeeds();
-    let output = cluster.kvctl(&words(&format!("{command} --timeout 1s"))).await;
-    assert!(output.code != Some(0) && output.err.contains("--tls-verify-host"), "{output:?}");
+    // On a busy machine, the command can time out before any handshake has failed.
+    eventually("the advice", async || {
+        let output = cluster.kvctl(&words(&format!("{command} --timeout 1s"))).await;
+        assert_ne!(output.code, Some(0), "{output:?}");
+        output.err.contains("--tls-verify-host").then_some(())
+    })
+    .await;
 
     for (caller, code, is_node) in [(Some(&client), 200, false), (Some(&peer), 0, true), (None, 401, false)] {
         assert_eq!(status(&client_ca.connector(caller), &node.client, "/version", "").await, code);

@@ -153,7 +153,12 @@ async fn a_recovery_is_mentioned_only_when_the_node_has_no_leader() {
     for line in ["status", "member list"] {
         run_via(&cluster, survivor, line).await.fails(5, &["kvd recover --help"]);
     }
-    run_via(&cluster, survivor, "--timeout 1s put key value").await.times_out(&["kvd recover --help"]);
+    // On a busy machine, the command can time out before the node has responded.
+    let advised = eventually("the advice", async || {
+        let put = run_via(&cluster, survivor, "--timeout 1s put key value").await;
+        put.err.contains("kvd recover --help").then_some(put)
+    });
+    advised.await.times_out(&[]);
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use std::time::Instant;
 use std::{env, fs};
 
 use super::output;
-use crate::cluster::{Cluster, kvctl};
+use crate::cluster::{Cluster, eventually, kvctl};
 use crate::operator::CommandOutput;
 use crate::pki::host;
 
@@ -34,8 +34,8 @@ fn confirmed_undo(history: &CommandOutput) -> String {
     text_after(&text_after(&history.err, "to undo"), ": ").replacen("undo ", "undo --yes ", 1)
 }
 
-#[test]
-fn a_printed_undo_has_the_connection_options_and_no_password() {
+#[tokio::test]
+async fn a_printed_undo_has_the_connection_options_and_no_password() {
     let mut cluster = Cluster::plan(1, &["--bcrypt-cost", "4"]);
     let certificates = format!("kvctl cert node n --host {}; kvctl cert client c", host(&cluster));
     bash(&cluster, &format!("{certificates}; echo s3cret > \"root's file\"")).succeeds();
@@ -71,7 +71,11 @@ fn a_printed_undo_has_the_connection_options_and_no_password() {
         assert!(done.err.contains(&format!("--endpoints {address} ")), "{done:?}");
         assert!(!done.err.contains("s3cret"), "{done:?}");
     }
-    bash(&cluster, &format!("kvctl -e {address} --timeout 1s ls")).fails(5, &["the node uses TLS"]);
+    // On a busy machine, the command can time out before the node has responded.
+    let has_advice = |output: &CommandOutput| output.err.contains("the node uses TLS");
+    let plaintext =
+        async || Some(bash(&cluster, &format!("kvctl -e {address} --timeout 1s ls"))).filter(has_advice);
+    eventually("the advice", plaintext).await.fails(5, &[]);
 }
 
 #[tokio::test]

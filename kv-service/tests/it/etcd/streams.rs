@@ -5,6 +5,9 @@ use std::time::{Duration, Instant};
 use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
 use kv_client::etcd::etcdserverpb::{LeaseKeepAliveRequest, WatchRequest};
 use kv_client::etcd::v3electionpb::{LeaderRequest, LeaderResponse};
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use super::client::Stream;
 use super::gateway::fetch;
@@ -13,23 +16,34 @@ use super::queues::lock;
 use super::store::put;
 use super::watches::{add, create, open, values, watch_from};
 use super::{Cluster, Grpc, eventually, grpc_error, start};
-use crate::cluster::free_addresses;
-use crate::metrics::scrape;
+use crate::cluster::{WAIT_TIMEOUT, free_addresses};
+use crate::slow;
 
 const BATCH_SIZE: usize = 4000;
 
-/// Runs `requests`, and checks that the leader does not start a round of heartbeats for each of them.
-async fn assert_shares_heartbeats(leader: &str, requests: impl Future<Output = ()>) {
-    /// Less than half the size of one heartbeat round to two followers.
-    const BYTES_PER_REQUEST: usize = 16;
-    let sent = async || scrape(leader).await["kv_peer_sent_bytes_total"] as usize;
-    let before = sent().await;
-    requests.await;
-    let bytes = sent().await - before;
-    assert!(
-        bytes < BATCH_SIZE * BYTES_PER_REQUEST,
-        "the leader has sent {bytes} bytes for {BATCH_SIZE} requests"
-    );
+/// With this delay between the nodes, a round of heartbeats for each request would take far longer than the timeout.
+const PEER_DELAY: Duration = Duration::from_millis(25);
+const _: () = assert!(BATCH_SIZE as u128 * PEER_DELAY.as_millis() > 3 * WAIT_TIMEOUT.as_millis());
+
+/// Starts three nodes that reach each other through slow links.
+async fn start_with_slow_links() -> (Cluster, Vec<JoinSet<()>>) {
+    let mut cluster = Cluster::plan(3, &[]);
+    let mut addresses = Vec::new();
+    let mut links = Vec::new();
+    for node in &cluster.nodes {
+        let proxy = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        addresses.push(proxy.local_addr().expect("an address").to_string());
+        links.push(slow::network(proxy, node.peer.clone(), PEER_DELAY));
+    }
+    for (node, address) in cluster.nodes.iter_mut().zip(&addresses) {
+        node.set_join(&addresses.join(","));
+        node.start_with(&["--advertise-peer", address]);
+    }
+    (cluster, links)
+}
+
+async fn assert_shares_heartbeats(requests: impl Future<Output = ()>) {
+    timeout(WAIT_TIMEOUT, requests).await.expect("the requests share rounds of heartbeats");
 }
 
 /// Observes the holder of the lock, which must exist.
@@ -41,7 +55,7 @@ async fn observe(grpc: &Grpc) -> Stream<LeaderRequest, LeaderResponse> {
 
 #[tokio::test]
 async fn the_renewals_of_a_stream_share_rounds_of_heartbeats_and_keep_their_order() {
-    let cluster = Cluster::start(3);
+    let (cluster, _links) = start_with_slow_links().await;
     let leader = cluster.leader().await;
     let grpc = Grpc::connect(&cluster.nodes[leader].client).await;
     let unknown = -1;
@@ -49,7 +63,7 @@ async fn the_renewals_of_a_stream_share_rounds_of_heartbeats_and_keep_their_orde
     for at in [leader, (leader + 1) % 3] {
         let mut stream = keep_alive(&Grpc::connect(&cluster.nodes[at].client).await).await;
         let renewals = leases.into_iter().cycle().take(BATCH_SIZE);
-        assert_shares_heartbeats(&cluster.nodes[leader].client, async {
+        assert_shares_heartbeats(async {
             stream.send_all(renewals.clone().map(|(id, _)| LeaseKeepAliveRequest { id }));
             for expected in renewals.clone() {
                 let renewed = stream.expect().await;
@@ -62,11 +76,11 @@ async fn the_renewals_of_a_stream_share_rounds_of_heartbeats_and_keep_their_orde
 
 #[tokio::test]
 async fn the_new_watches_of_a_stream_share_rounds_of_heartbeats_and_keep_their_order() {
-    let cluster = Cluster::start(3);
+    let (cluster, _links) = start_with_slow_links().await;
     let leader = &cluster.nodes[cluster.leader().await].client;
     let mut stream = open(&Grpc::connect(leader).await).await;
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create("key", ""))) };
-    assert_shares_heartbeats(leader, async {
+    assert_shares_heartbeats(async {
         stream.send_all(vec![request; BATCH_SIZE]);
         for id in (0..).take(BATCH_SIZE) {
             let created = stream.expect().await;

@@ -30,6 +30,9 @@ struct Sum {
     /// Added once, to the next digest.
     #[serde(skip)]
     extra_millis: Arc<AtomicU64>,
+    /// Digests block while the value behind this pointer exists.
+    #[serde(skip)]
+    digest_blocker: Blocker,
     /// Snapshots block while the value behind this pointer exists.
     #[serde(serialize_with = "wait_for_release", deserialize_with = "no_blocker")]
     blocker: Blocker,
@@ -68,6 +71,8 @@ impl Application for Sum {
     }
 
     fn state_digest(&self, _: u32) -> Option<u64> {
+        let blocker = self.digest_blocker.lock().expect("no holder panics").clone();
+        block_on(&blocker);
         std::thread::sleep(
             self.digest_time + Duration::from_millis(self.extra_millis.swap(0, Ordering::Relaxed)),
         );
@@ -306,9 +311,12 @@ async fn only_a_member_that_is_down_is_reported_as_absent() {
 #[tokio::test]
 async fn a_call_timeout_ends_the_wait_for_a_slow_digest() {
     let site = TestSite::new(3);
-    let slow = Sum { digest_time: Duration::from_secs(2), ..Sum::default() };
-    let states = [Sum::default(), Sum::default(), slow].into_iter().enumerate();
+    let slow = Sum::default();
+    let states = [Sum::default(), Sum::default(), slow.clone()].into_iter().enumerate();
     let replicas = join_all(states.map(|(at, state)| start(&site, at, state, |_| {}))).await;
+    replicas[0].execute(&1).await.unwrap();
+    let blocking = Arc::new(());
+    *slow.digest_blocker.lock().unwrap() = Arc::downgrade(&blocking);
     replicas[0].execute(&1).await.unwrap();
     let compared = with_call_timeout(Duration::from_millis(500), replicas[0].compared()).await;
     assert_matches!(compared, Err(CompareError::Incomplete(_) | CompareError::Unavailable(_)));
