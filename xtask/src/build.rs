@@ -15,6 +15,9 @@ use crate::{command, workspace};
 /// The binaries to build. These must match the install command in README.md.
 pub(crate) const BIN_ARGS: [&str; 4] = ["--bin", "kvd", "--bin", "kvctl"];
 
+/// Selects a small example, because that makes cargo enable the features of dev-dependencies, as it does for tests.
+pub(crate) const DEV_FEATURES: [&str; 2] = ["--example", "wal"];
+
 /// Builds kvd and kvctl as shipped to users, and returns their directory. `profile` is `debug` or `release`.
 ///
 /// # Errors
@@ -101,8 +104,7 @@ impl TestBuild {
 /// # Errors
 /// The build fails.
 pub(crate) fn test_binaries(build: TestBuild) -> Result<PathBuf> {
-    // Include a small example, because that makes cargo enable the dev-dependency features.
-    command::run(build.cargo("build").args(["--bins", "--example", "wal"]))?;
+    command::run(build.cargo("build").arg("--bins").args(DEV_FEATURES))?;
     build.bin_dir()
 }
 

@@ -62,7 +62,7 @@ enum Command {
     Cont(cont::Args),
     /// Run the workspace's tests, or another test suite.
     Test(test::Args),
-    /// Run rustfmt, clippy, rustdoc and tidy.
+    /// Run rustfmt, clippy, rustdoc and tidy, and type-check the seeded bugs.
     Lint(lint::Args),
     /// Check repository conventions that other tools do not cover.
     Tidy(commands::tidy::Args),

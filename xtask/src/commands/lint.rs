@@ -1,12 +1,12 @@
-//! `lint`: runs rustfmt, tidy, clippy and rustdoc, or checks each cargo feature on its own.
+//! `lint`: runs rustfmt, tidy, clippy and rustdoc and type-checks the seeded bugs, or checks each cargo feature on its own.
 
 use std::process::ExitCode;
 
 use anyhow::Result;
 
 use super::tidy;
-use crate::command;
 use crate::workspace::{self, Package};
+use crate::{build, command, seeded_bugs};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -27,7 +27,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let clippy = ["clippy", "--workspace", "--all-targets", "--all-features", "--", "-D", "warnings"];
     command::run(&mut workspace::cargo(clippy))?;
     let mut doc = workspace::cargo(["doc", "--workspace", "--no-deps", "--all-features"]);
+    // Reuse the dependencies that clippy has checked. Omit kvd, whose few lines would need another check of kv-service.
+    doc.args(["--lib", "--bin", "kvctl", "--bin", "xtask"]).args(build::DEV_FEATURES);
     command::run(doc.env("RUSTDOCFLAGS", "-D warnings"))?;
+    seeded_bugs::copy::check()?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -146,6 +146,21 @@ impl SeededBuild {
     }
 }
 
+/// Type-checks all bugs in one copy of the crates. It has the features of clippy's build, and so shares its dependencies.
+///
+/// # Errors
+/// A catalogue edit does not match the source, or the copy cannot be written or does not compile.
+pub(crate) fn check() -> Result<()> {
+    let crates = [&RAFT_CRATES[..], &SERVICE_CRATES].concat();
+    let target = workspace::target()?;
+    let directory = target.join("seeded-check");
+    copy_workspace(&crates, &read_catalogues(&crates)?, &directory)?;
+    let mut check = workspace::cargo(["check", "--workspace", "--all-features", "--lib"]);
+    check.args(build::DEV_FEATURES).arg("--manifest-path").arg(directory.join("Cargo.toml"));
+    command::run(check.env("CARGO_TARGET_DIR", &target))
+        .context("a seeded bug does not compile: update its entry in the crate's tests/seeded-bugs.txt")
+}
+
 /// Creates a workspace with copies of `crates` that contain the bugs. The other crates are included as symlinks to the
 /// originals, so that cargo resolves the same features and can reuse the dependencies compiled for the tests.
 fn copy_workspace(crates: &[&str], bugs: &[PlantedBug], directory: &Path) -> Result<()> {
