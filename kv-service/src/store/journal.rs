@@ -35,7 +35,13 @@ use crate::store::wall_clock::WallClock;
 pub(crate) const MAX_JOURNAL_BYTES: usize = 64 << 20;
 
 /// The size at which a segment is closed. This keeps its buffer within 8 MiB, unless the last batch exceeds 1 MiB.
-const MAX_SEGMENT_BYTES: usize = 7 << 20;
+pub(crate) const MAX_SEGMENT_BYTES: usize = 7 << 20;
+
+/// The most that one batch of several entries may add to a segment.
+pub(crate) const MAX_BATCH_BYTES: usize = 24 << 20;
+
+/// More than a record's time and block header. In the worst case, each entry has a record of its own.
+const RECORD_OVERHEAD_BYTES: usize = 128;
 
 const LATE_FLAG: u64 = 1 << 63;
 
@@ -344,6 +350,23 @@ impl Journal {
         drop(segments);
         Ok(Some(segment.starting_at(index)))
     }
+}
+
+/// Halves a batch that is too large for one segment. The store must apply the halves separately, because a segment can
+/// end only where the state hash is known.
+pub(super) fn split_oversized(batch: &[Block]) -> Option<[Vec<Block>; 2]> {
+    let size = |block: &Block| block.encoded_bytes() + block.entry_count() * RECORD_OVERHEAD_BYTES;
+    if batch.iter().map(size).sum::<usize>() <= MAX_BATCH_BYTES {
+        return None;
+    }
+    let [block] = batch else {
+        let (front, back) = batch.split_at(batch.len() / 2);
+        return Some([front.to_vec(), back.to_vec()]);
+    };
+    let first = block.first_index();
+    let last = block.last_index();
+    let middle = LogIndex(first.0.midpoint(last.0));
+    (first < last).then(|| [vec![block.slice(first, middle)], vec![block.slice(middle.next(), last)]])
 }
 
 fn append(records: &mut Vec<u8>, time: u64, block: &Block) {

@@ -486,6 +486,9 @@ impl StateMachine for Store {
 
     fn apply(&mut self, batch: &[Block], replies: &mut Vec<Applied>) -> Result<(), ApplyError> {
         if let Some(journal) = &self.journal {
+            if let Some(halves) = journal::split_oversized(batch) {
+                return halves.iter().try_for_each(|half| self.apply(half, replies));
+            }
             journal.prepare(&self.state);
         }
         let (before, compacted) = (self.state.keys.revision(), self.state.keys.count_compacted());
