@@ -225,7 +225,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The backup target for {{ $labels.instance }} has data from another cluster, clock skew, or old objects that are not being deleted.
+          summary: The backup target for {{ $labels.instance }} has lost or damaged objects, data from another cluster, clock skew, or old objects that are not being deleted.
           runbook: troubleshooting.md#the-backup-fails
           remedy: >-
             Run kvctl doctor to see the cause and the fix.

@@ -136,6 +136,19 @@ impl From<io::Error> for ReadError {
     }
 }
 
+impl From<ReadError> for io::Error {
+    fn from(error: ReadError) -> Self {
+        match error {
+            ReadError::Io(error) => error,
+            ReadError::Length => Self::new(ErrorKind::InvalidData, "invalid backup size"),
+            ReadError::Corrupt(reason) => Self::new(ErrorKind::InvalidData, reason),
+            ReadError::Newer(format) => {
+                Self::new(ErrorKind::Unsupported, format!("unsupported format {format}: upgrade kvd"))
+            }
+        }
+    }
+}
+
 impl From<RestoreError> for ReadError {
     fn from(error: RestoreError) -> Self {
         match error {

@@ -18,10 +18,11 @@ mod reason;
 mod rules;
 mod survivors;
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::stream::BoxStream;
 use raft_core::Configuration;
 use raft_core::error::ProposeError;
 use raft_core::node::NodeHandle;
@@ -29,7 +30,7 @@ use raft_core::state_machine::StateMachine;
 use raft_net::connector::Connector;
 use raft_net::{Local, Peers};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::remedies::RemedyTexts;
 pub(crate) use contacts::{
@@ -45,9 +46,6 @@ pub(crate) use survivors::{RecoveredLearner, Superseded, SurvivorSearch};
 
 /// How often a waiting node repeats the reason in its log.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(5);
-
-/// How often a node that waits beside an earlier cluster's backup looks at its target again.
-const EARLIER_BACKUP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Grace period before reporting an unresponsive peer during a takeover (the in-place migration from etcd). Members
 /// drop connections while they finish converting etcd's data and load the store.
@@ -70,9 +68,9 @@ pub(crate) struct Newcomer {
     pub(crate) earlier_backup: Option<BackupSearch>,
 }
 
-/// Describes the backup of an earlier cluster in the node's backup target, if there is one.
-pub(crate) type BackupSearch =
-    Box<dyn Fn() -> Pin<Box<dyn Future<Output = Option<String>> + Send>> + Send + Sync>;
+/// Yields a reason to wait every few seconds, and ends once the node's backup target has answered that it holds no
+/// backup of an earlier cluster.
+pub(crate) type BackupSearch = BoxStream<'static, Reason>;
 
 /// Contacts the listed nodes, and creates a cluster if the decision says so. Returns when this node has created a
 /// cluster, has been contacted by one that lists it, or has stopped.
@@ -111,15 +109,12 @@ pub(crate) async fn join_cluster<M: StateMachine>(
             waited: began.elapsed(),
         }) {
             Decision::Wait(reason) => wait_logger.log(reason),
-            Decision::Create(configuration) => match &earlier_backup {
+            Decision::Create(configuration) => match &mut earlier_backup {
                 None => create_cluster(&node, configuration).await,
                 // The search takes time, so the node decides again afterwards.
-                Some(search) => match search().await {
+                Some(search) => match search.next().await {
                     None => earlier_backup = None,
-                    Some(description) => {
-                        wait_logger.log(Reason::EarlierBackup { description });
-                        sleep(EARLIER_BACKUP_INTERVAL).await;
-                    }
+                    Some(reason) => wait_logger.log(reason),
                 },
             },
             Decision::Run(_) | Decision::Join(_) | Decision::Refuse(_) => {

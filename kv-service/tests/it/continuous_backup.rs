@@ -80,6 +80,10 @@ async fn wait_for_backup_failing(node: &Node, is_failing: bool) -> String {
     .await
 }
 
+async fn wait_for_note(node: &Node, text: &str) {
+    eventually(text, async || node.wait_for_status().await.note.filter(|note| note.contains(text))).await;
+}
+
 #[tokio::test]
 async fn a_wrong_delete_is_undone_by_time_and_the_copy_leaves_the_old_backup_alone() {
     let (mut cluster, target) = cluster_with_dir_target(1, &[]);
@@ -205,8 +209,8 @@ async fn an_absent_or_emptied_target_is_reported_and_filled_again() {
     let doctor = cluster.kvctl(&["doctor", "--seconds", "0"]).await;
     assert!(doctor.code == Some(1) && doctor.out.contains("the backup to"), "{doctor:?}");
     fs::create_dir(&target).unwrap();
-    wait_for_backup_failing(&cluster.nodes[0], false).await;
     wait_for_backup_of(&kvd(), path_str(&target), revision).await;
+    wait_for_note(&cluster.nodes[0], "have vanished").await;
 
     // The next leader replaces a corrupt full backup.
     cluster.nodes[0].kill();

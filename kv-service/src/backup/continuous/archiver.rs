@@ -11,6 +11,7 @@ use tokio::time::timeout;
 use super::health::Health;
 use super::host::BackupHost;
 use super::shared::Shared;
+use super::vanished::Witness;
 use super::{earlier_cluster, maintenance, monitor, shipper};
 use crate::config::BackupConfig;
 use crate::node::bootstrap::BackupSearch;
@@ -46,7 +47,9 @@ impl Archiver {
     ) -> Self {
         let shared = Arc::new(Shared {
             health: Health::new(settings.target.display().to_string()),
-            open_target: host.target(&settings),
+            opener: host.target(&settings),
+            is_target_prepared: false.into(),
+            witness: Witness::load(fs.clone(), &settings),
             settings,
             node,
             clock: journal.clock().clone(),
@@ -77,8 +80,7 @@ impl Archiver {
 
     /// The check that keeps a node from creating an empty cluster beside the backup of an earlier one.
     pub(crate) fn earlier_backup_search(&self) -> BackupSearch {
-        let shared = Arc::clone(&self.shared);
-        Box::new(move || Box::pin(earlier_cluster::search(Arc::clone(&shared))))
+        earlier_cluster::search(Arc::clone(&self.shared))
     }
 
     /// Takes a final mark before the leader transfers leadership, so that the backup covers the time up to now.

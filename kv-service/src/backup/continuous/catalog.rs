@@ -9,7 +9,7 @@ use std::sync::Arc;
 use raft_core::block::EntryKind;
 
 use super::entries::{self, Fingerprints};
-use super::names::{DIVERGED, Directory, Object, Parent};
+use super::names::{DIVERGED, Directory, Object, Parent, VANISHED};
 use super::target::Target;
 use crate::store::journal::HistoryPoint;
 use crate::store::wall_clock::TOLERANCE_MS;
@@ -21,6 +21,8 @@ pub(super) struct Catalog {
     directories: BTreeMap<String, (Directory, Vec<Arc<Object>>)>,
     /// The paths of the directories with the flag [`DIVERGED`].
     pub(super) flagged: BTreeSet<String>,
+    /// Whether the listed directory has the flag [`VANISHED`].
+    pub(super) has_vanished_flag: bool,
 }
 
 /// The objects in a directory and its ancestors, which all belong to the same log.
@@ -44,6 +46,9 @@ impl Catalog {
         let flagged = flags.map(|(directory, _)| directory.to_owned()).collect();
         Ok(Self {
             flagged,
+            has_vanished_flag: listing
+                .iter()
+                .any(|(key, _)| key.rsplit_once('/') == Some((directory, VANISHED))),
             ..Self::from_objects(listing.iter().filter_map(|(key, bytes)| Object::parse(key, *bytes)))
         })
     }
@@ -56,7 +61,7 @@ impl Catalog {
                 directories.entry(path.to_owned()).or_insert_with(|| (Directory::parse(path), Vec::new()));
             directory.1.push(Arc::new(object));
         }
-        Self { directories, flagged: BTreeSet::new() }
+        Self { directories, ..Self::default() }
     }
 
     pub(super) fn objects(&self) -> impl Iterator<Item = &Arc<Object>> + Clone {
@@ -123,12 +128,13 @@ impl Catalog {
         leaf_chains
     }
 
-    /// Like `leaf_chains`, but if one chain is a prefix of another, merges the two.
+    /// Like `leaf_chains`, but if one chain is a prefix of another, merges the two. Chains stay separate if an
+    /// unreadable object prevents the comparison, so that the object stops no restore that does not need it.
     pub(super) fn merged(&self, target: &dyn Target) -> io::Result<Vec<Chain>> {
         let mut merged: Vec<Chain> = Vec::new();
         'ends: for leaf in self.leaf_chains().into_iter().rev() {
             for longer in &mut merged {
-                if longer.extends(&leaf, target)? {
+                if longer.extends(&leaf, target).or_else(|_| target.check_available().map(|()| false))? {
                     longer.objects.extend(leaf.objects);
                     longer.sort();
                     continue 'ends;

@@ -9,27 +9,67 @@
 use std::io;
 
 use super::catalog::{Catalog, Chain};
+use super::full::IntegrityCache;
 use super::names::DIVERGED;
 use super::target::Target;
 use super::upload_cursor::{Writer, journal_extends};
 use crate::config::time::display_restore_point;
 
-/// Returns the cluster's chains that are not a prefix of `our_chain`. On a deposed leader, this includes the new leader's
-/// chain.
-pub(super) fn find(target: &dyn Target, catalog: &Catalog, our_chain: &Chain) -> io::Result<Vec<Chain>> {
-    let mut diverged = Vec::new();
+/// The cluster's chains that are not known to be a prefix of ours.
+#[derive(Debug, Default)]
+pub(super) struct Unmatched {
+    /// On a deposed leader, this includes the new leader's chain.
+    pub(super) diverged: Vec<Chain>,
+    /// The chains that an unreadable object keeps from being compared, each with its error. They are flagged and kept too.
+    pub(super) undecided: Vec<(Chain, io::Error)>,
+}
+
+impl Unmatched {
+    pub(super) fn chains(&self) -> impl Iterator<Item = &Chain> {
+        self.diverged.iter().chain(self.undecided.iter().map(|(chain, _)| chain))
+    }
+
+    /// The text continues a sentence that starts with "the backup to TARGET".
+    pub(super) fn describe_undecided(&self) -> Option<String> {
+        let (chain, error) = self.undecided.last()?;
+        Some(format!(
+            "has an unreadable object ({error}). The leader needs it to compare {} with this cluster's log, and so \
+             keeps that directory: check the target's storage and lifecycle rules",
+            chain.path
+        ))
+    }
+}
+
+/// Compares the cluster's other chains with `our_chain`. Fails only if the target is unavailable.
+pub(super) fn find(
+    target: &dyn Target,
+    integrity: &mut IntegrityCache,
+    catalog: &Catalog,
+    our_chain: &Chain,
+) -> io::Result<Unmatched> {
+    let mut unmatched = Unmatched::default();
     for other in catalog.leaf_chains() {
         let end = other.end().index;
         let is_comparable =
             end > our_chain.end().index || our_chain.entries_between(end, end).next().is_some();
-        if other.path != our_chain.path
-            && (other.is_flagged || is_comparable)
-            && !our_chain.extends(&other, target)?
+        let Some(last) = other.objects.last() else { continue };
+        let pair = (last.key.clone(), our_chain.path.clone());
+        if other.path == our_chain.path
+            || !(other.is_flagged || is_comparable)
+            || integrity.prefixes.contains(&pair)
         {
-            diverged.push(other);
+            continue;
+        }
+        match our_chain.extends(&other, target) {
+            Ok(true) => _ = integrity.prefixes.insert(pair),
+            Ok(false) => unmatched.diverged.push(other),
+            Err(error) => {
+                target.check_available()?;
+                unmatched.undecided.push((other, error));
+            }
         }
     }
-    Ok(diverged)
+    Ok(unmatched)
 }
 
 /// Removes the false positives from `candidates`: chains that match our log, and only look diverged because an earlier
@@ -38,25 +78,31 @@ pub(super) fn find(target: &dyn Target, catalog: &Catalog, our_chain: &Chain) ->
 pub(super) fn without_predecessors(
     writer: Writer<'_>,
     our_end: u64,
-    candidates: Vec<Chain>,
-) -> io::Result<Vec<Chain>> {
-    let mut diverged = Vec::new();
-    for other in candidates {
-        if other.end().index <= our_end || !journal_extends(writer, &other)? {
-            diverged.push(other);
+    mut candidates: Unmatched,
+) -> io::Result<Unmatched> {
+    for other in std::mem::take(&mut candidates.diverged) {
+        let is_predecessor =
+            if other.end().index > our_end { journal_extends(writer, &other) } else { Ok(false) };
+        match is_predecessor {
+            Ok(true) => {}
+            Ok(false) => candidates.diverged.push(other),
+            Err(error) => {
+                writer.target.check_available()?;
+                candidates.undecided.push((other, error));
+            }
         }
     }
-    Ok(diverged)
+    Ok(candidates)
 }
 
-/// Flags each diverged chain, or removes all flags if there are no diverged chains. Failures are retried on the next
+/// Flags each unmatched chain, or removes all flags if there is none. Failures are retried on the next
 /// pass.
-pub(super) fn update_flags(target: &dyn Target, catalog: &Catalog, diverged: &[Chain]) {
+pub(super) fn update_flags(target: &dyn Target, catalog: &Catalog, unmatched: &Unmatched) {
     let flag = |directory: &str| format!("{directory}/{DIVERGED}");
-    for chain in diverged.iter().filter(|chain| !catalog.flagged.contains(&chain.path)) {
+    for chain in unmatched.chains().filter(|chain| !catalog.flagged.contains(&chain.path)) {
         _ = target.create(&flag(&chain.path), 0, &|_| Ok(()));
     }
-    if diverged.is_empty() {
+    if unmatched.chains().next().is_none() {
         catalog.flagged.iter().for_each(|directory| _ = target.remove(&[&flag(directory)]));
     }
 }

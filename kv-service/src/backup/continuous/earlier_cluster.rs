@@ -4,8 +4,11 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt, stream};
 use raft_core::node::Consistency;
-use tokio::time::timeout;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
 
 use super::catalog::{Catalog, Chain};
 use super::health::Warning;
@@ -15,30 +18,70 @@ use super::tail;
 use super::target::Target;
 use super::upload_cursor::Writer;
 use crate::config::time::display_restore_point;
+use crate::node::bootstrap::{BackupSearch, Reason};
 use crate::store::{MIN_BUMP, Stats, Store};
 
-/// How long a target that hangs delays the creation of a cluster.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause between two searches. A search that hangs is reported at twice this interval.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How often to recheck an earlier cluster's backup while warning about it.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(20);
 
-/// For a node without a cluster, describes the latest backup in its target that holds a write. A target that fails proves
-/// nothing, and gives `None`.
-pub(super) async fn search(shared: Arc<Shared>) -> Option<String> {
-    let clusters = shared.with_target(|_, writer| other_clusters(writer.target, ""));
-    let clusters = timeout(SEARCH_TIMEOUT, clusters).await.ok()?.ok().filter(|all| !all.is_empty())?;
-    // The target responds, so this listing has no timeout: a large backup must not pass for a missing one.
-    let chains = shared.with_target(move |_, writer| chains_of(writer.target, &clusters)).await.ok()?;
+/// The state of a [`BackupSearch`].
+struct Search {
+    shared: Arc<Shared>,
+    /// The attempt in progress. It is never abandoned, so a target that hangs blocks only one thread.
+    attempt: BoxFuture<'static, io::Result<Option<String>>>,
+    reason: Reason,
+}
+
+/// A target that fails or hangs may hold a backup, and an empty cluster would tell its clients that their keys are gone.
+/// Only an answer therefore ends the search, however long that takes.
+pub(super) fn search(shared: Arc<Shared>) -> BackupSearch {
+    let attempt = attempt_after(Duration::ZERO, Arc::clone(&shared));
+    let reason = failure(&shared, "it has not responded yet".to_owned());
+    let next = |mut search: Search| async move {
+        if let Ok(result) = timeout(2 * SEARCH_INTERVAL, &mut search.attempt).await {
+            search.reason = match result {
+                Ok(None) => return None,
+                Ok(Some(description)) => Reason::EarlierBackup { description },
+                Err(error) => failure(&search.shared, error.to_string()),
+            };
+            search.attempt = attempt_after(SEARCH_INTERVAL, Arc::clone(&search.shared));
+        }
+        Some((search.reason.clone(), search))
+    };
+    stream::unfold(Search { shared, attempt, reason }, next).boxed()
+}
+
+fn failure(shared: &Shared, error: String) -> Reason {
+    Reason::BackupTargetFails { target: shared.settings.target.display().to_string(), error }
+}
+
+fn attempt_after(delay: Duration, shared: Arc<Shared>) -> BoxFuture<'static, io::Result<Option<String>>> {
+    Box::pin(async move {
+        sleep(delay).await;
+        spawn_blocking(move || describe_latest(&shared)).await?
+    })
+}
+
+/// Describes the latest backup in the target that holds a write. Needs only read access, and creates nothing.
+fn describe_latest(shared: &Shared) -> io::Result<Option<String>> {
+    let target = shared.open_target()?;
+    if target.is_absent()? {
+        return Ok(None);
+    }
+    let chains = chains_of(target, &other_clusters(target, "")?)?;
     let empty_revision = Store::new().stats().revision;
     let with_writes = chains.iter().filter(|chain| chain.end().revision > empty_revision);
-    let latest = with_writes.max_by_key(|chain| chain.end().time_ms)?;
-    Some(format!(
-        "{} has a backup of the earlier cluster {}, up to {}",
-        shared.settings.target.display(),
-        latest.directory.cluster,
-        display_restore_point(latest.end())
-    ))
+    Ok(with_writes.max_by_key(|chain| chain.end().time_ms).map(|latest| {
+        format!(
+            "{} has a backup of the earlier cluster {}, up to {}",
+            shared.settings.target.display(),
+            latest.directory.cluster,
+            display_restore_point(latest.end())
+        )
+    }))
 }
 
 fn other_clusters(target: &dyn Target, cluster: &str) -> io::Result<Vec<String>> {
@@ -48,7 +91,9 @@ fn other_clusters(target: &dyn Target, cluster: &str) -> io::Result<Vec<String>>
 fn chains_of(target: &dyn Target, clusters: &[String]) -> io::Result<Vec<Chain>> {
     let mut chains = Vec::new();
     for cluster in clusters {
-        chains.extend(Catalog::list(target, cluster)?.leaf_chains());
+        let catalog = Catalog::list(target, cluster)
+            .map_err(|error| io::Error::new(error.kind(), format!("cannot list {cluster}: {error}")))?;
+        chains.extend(catalog.leaf_chains());
     }
     Ok(chains)
 }
@@ -79,7 +124,7 @@ pub(super) async fn watch(shared: &Arc<Shared>) {
 }
 
 /// Returns a warning if this cluster started empty and the target holds an older cluster with more data, as happens when
-/// all data directories are lost while the target is unavailable.
+/// all data directories are lost while the target's file system is not mounted.
 fn earlier_cluster_warning(target: &dyn Target, cluster: &str, stats: &Stats) -> io::Result<Option<String>> {
     // Restore and recovery both skip the log index ahead, so a low index means that the cluster started empty.
     if stats.applied_index.0 >= MIN_BUMP {

@@ -26,6 +26,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 use super::names::{Kind, Object};
 use super::target::Target;
 use crate::backup::compression::{Decompressor, compress};
+use crate::config::RequestLimits;
 use crate::store::journal::{self, HistoryPoint, Record, Segment};
 use crate::store::{VERSION_6, VERSION_7, timestamps_of};
 
@@ -36,9 +37,14 @@ const NEWEST_FORMAT: u8 = 4;
 const COMPRESSED_FORMATS: RangeInclusive<u8> = 3..=NEWEST_FORMAT;
 const COMPRESSED_HEAD_BYTES: usize = MAGIC.len() + 1 + TIME_BOUNDS_BYTES + 16;
 
-/// The most that an object may expand to: a full journal segment, one more batch, and the largest entry. A larger
-/// segment is stored in format 2.
+/// The most that an object may expand to. This is part of the format, because readers refuse more.
 const MAX_EXPANDED_BYTES: u64 = 32 << 20;
+
+// A segment can exceed its limit by one batch, or by one entry with its record header.
+const _: () = assert!(journal::MAX_SEGMENT_BYTES + journal::MAX_BATCH_BYTES < MAX_EXPANDED_BYTES as usize);
+const _: () = assert!(
+    journal::MAX_SEGMENT_BYTES + RequestLimits::MAX_ENTRY_BYTES + (1 << 20) < MAX_EXPANDED_BYTES as usize
+);
 
 /// The maximum number of objects that [`log_contains`] reads while looking for a command.
 const MAX_COMPARED_OBJECTS: usize = 8;
@@ -122,6 +128,16 @@ impl Entries {
     }
 }
 
+/// The format of an object with time bounds. It depends on nothing but the cluster version, so that a release that would
+/// replay the entries differently refuses them by their number.
+const fn format_for(cluster_version: u32) -> u8 {
+    match cluster_version {
+        ..VERSION_6 => 2,
+        VERSION_6 => 3,
+        VERSION_7.. => 4,
+    }
+}
+
 /// Uploads a journal segment, in format 1 if `bounds` is `None`. `previous_ms` is the previous object's timestamp,
 /// and `savings` is the chain's total so far.
 pub(super) fn upload(
@@ -133,12 +149,7 @@ pub(super) fn upload(
     savings: u64,
 ) -> io::Result<Object> {
     let length = segment.records.len() as u64;
-    let format = match bounds {
-        None => 1,
-        Some(_) if segment.cluster_version < VERSION_6 || length > MAX_EXPANDED_BYTES => 2,
-        Some(_) if segment.cluster_version < VERSION_7 => 3,
-        Some(_) => 4,
-    };
+    let format = if bounds.is_some() { format_for(segment.cluster_version) } else { 1 };
     let mut head = [MAGIC, &[format]].concat();
     if let Some(TimeBounds { plausible, mark }) = &bounds {
         let mark = mark.map_or([0, 0], |mark| [mark.at.time_ms, mark.cluster_ms]);
@@ -248,7 +259,8 @@ pub(super) fn download(target: &dyn Target, object: &Object) -> io::Result<Downl
     let mut bytes = Vec::new();
     // Preallocate, because growing the buffer could double memory use. Ignore failure: the listed size may be wrong.
     _ = bytes.try_reserve_exact(object.bytes as usize);
-    target.open(&object.key)?.read_to_end(&mut bytes)?;
+    let read = target.open(&object.key).and_then(|mut file| file.read_to_end(&mut bytes));
+    read.map_err(|error| object.name_in(&error))?;
     let mut bytes = Bytes::from(bytes);
     if bytes.len() < MAGIC.len() + 1 + 2 * HASH_BYTES {
         return Err(corrupt("the object is too short"));

@@ -9,8 +9,10 @@ use std::thread;
 use raft_core::state_machine::StateMachine;
 use tokio::runtime::Builder;
 use tokio::sync::mpsc::{Receiver, channel};
+use tokio::time::Instant;
 
 use super::catalog::{Catalog, Chain};
+use super::damage::Damages;
 use super::entries;
 use super::names::{Kind, Object};
 use super::target::Target;
@@ -59,52 +61,61 @@ pub(super) fn due(
     }
 }
 
-/// Caches verification results for full backups. A backup is read by each scrub while it is the latest, and once
-/// before retention deletes the objects it supersedes.
+/// Caches what the leader has learned by reading objects. A full backup is read once a day while it is the latest, and
+/// once before retention deletes the objects it supersedes.
 #[derive(Debug, Default)]
 pub(super) struct IntegrityCache {
-    /// Maps the key of each full backup that was verified for retention to whether it was intact.
-    retention_results: BTreeMap<String, bool>,
+    pub(super) damages: Damages,
+    /// The keys of the full backups that were verified for retention.
+    verified_bases: BTreeSet<String>,
     heads: BTreeMap<String, Head>,
-    /// The key of the latest full backup, and whether it was intact.
-    newest: Option<(String, bool)>,
+    /// The key of the latest full backup, once it is verified.
+    newest: Option<String>,
+    /// The chains that were found to be prefixes of another: the key of each one's last object, and the other's path.
+    pub(super) prefixes: BTreeSet<(String, String)>,
+    unread_uploads: Option<UnreadUploads>,
 }
 
-/// Downloads the object and verifies its hash.
-fn verify(target: &dyn Target, full: &Object) -> io::Result<bool> {
-    passes(target, full, |file| format::check(file, full.bytes))
+/// Consecutive full backups that the target has accepted, but would not return.
+#[derive(Debug)]
+struct UnreadUploads {
+    count: u32,
+    last_at: Instant,
+    error: String,
 }
 
-/// Downloads the object, and returns false if `check` finds it corrupt.
-fn passes(
+/// Downloads the object and verifies its hash. Fails with `InvalidData` if it is corrupt.
+fn verify(target: &dyn Target, full: &Object) -> io::Result<()> {
+    download(target, full, |file| format::check(file, full.bytes))
+}
+
+fn download(
     target: &dyn Target,
     full: &Object,
     check: impl FnOnce(&mut dyn Read) -> Result<(), ReadError>,
-) -> io::Result<bool> {
-    match check(&mut BufReader::with_capacity(256 << 10, target.open(&full.key)?)) {
-        Ok(()) => Ok(true),
-        Err(ReadError::Io(error)) => Err(error),
-        Err(_) => {
-            tracing::error!("full backup {} is corrupt; ignoring it", full.key);
-            Ok(false)
-        }
-    }
+) -> io::Result<()> {
+    Ok(check(&mut BufReader::with_capacity(256 << 10, target.open(&full.key)?))?)
 }
 
 impl IntegrityCache {
-    /// Evicts the results for deleted objects.
-    pub(super) fn retain(&mut self, catalog: &Catalog) {
-        let fulls: BTreeSet<_> =
-            catalog.objects().filter(|object| object.is_full()).map(|object| &object.key).collect();
-        self.retention_results.retain(|key, _| fulls.contains(key));
-        self.heads.retain(|key, _| fulls.contains(key));
+    /// Evicts the results for deleted objects, and retries the unreadable ones.
+    pub(super) fn refresh(&mut self, target: &dyn Target, catalog: &Catalog) {
+        let listed: BTreeSet<_> = catalog.objects().map(|object| &object.key).collect();
+        self.verified_bases.retain(|key| listed.contains(key));
+        self.heads.retain(|key, _| listed.contains(key));
+        self.prefixes.retain(|(key, _)| listed.contains(key));
+        self.damages.refresh(catalog, |object| match object.is_full() {
+            true => verify(target, object),
+            false => entries::download(target, object).map(drop),
+        });
     }
 
     pub(super) fn is_intact(&mut self, target: &dyn Target, full: &Object) -> io::Result<bool> {
-        if !self.retention_results.contains_key(&full.key) {
-            self.retention_results.insert(full.key.clone(), verify(target, full)?);
+        if !self.verified_bases.contains(&full.key) {
+            let verified = self.damages.read(target, full, || verify(target, full))?;
+            self.verified_bases.extend(verified.map(|()| full.key.clone()));
         }
-        Ok(self.retention_results[&full.key])
+        Ok(self.verified_bases.contains(&full.key) && !self.damages.contains(full))
     }
 
     pub(super) fn forget_newest(&mut self) {
@@ -112,14 +123,28 @@ impl IntegrityCache {
     }
 
     pub(super) fn is_newest_intact(&mut self, target: &dyn Target, full: &Object) -> io::Result<bool> {
-        if self.newest.as_ref().is_none_or(|(key, _)| *key != full.key) {
-            self.newest = Some((full.key.clone(), verify(target, full)?));
+        if self.newest.as_ref() != Some(&full.key) {
+            if self.damages.read(target, full, || verify(target, full))?.is_none() {
+                return Ok(false);
+            }
+            self.newest = Some(full.key.clone());
+            self.unread_uploads = None;
         }
-        Ok(self.newest.as_ref().is_some_and(|(_, is_intact)| *is_intact)
-            && self.retention_results.get(&full.key) != Some(&false))
+        Ok(!self.damages.contains(full))
     }
 
-    /// Returns `None` if the first bytes of the object are corrupt.
+    /// A target that returns no object would collect a useless full backup in each pass. So the pause between such
+    /// uploads doubles, up to 18 hours, and this fails during it.
+    pub(super) fn check_upload_pause(&self) -> io::Result<()> {
+        match &self.unread_uploads {
+            Some(unread) if unread.last_at.elapsed().as_secs() < 1 << unread.count.min(16) => {
+                Err(io::Error::other(unread.error.clone()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns `None` if the first bytes of the object are damaged.
     pub(super) fn cluster_time(&mut self, target: &dyn Target, full: &Object) -> io::Result<Option<u64>> {
         Ok(self.head(target, full)?.cluster_time)
     }
@@ -132,13 +157,10 @@ impl IntegrityCache {
 
     fn head(&mut self, target: &dyn Target, full: &Object) -> io::Result<Head> {
         if !self.heads.contains_key(&full.key) {
-            let head = match Head::read(target, full) {
-                Err(error) if error.kind() == io::ErrorKind::InvalidData => Head::default(),
-                head => head?,
-            };
-            self.heads.insert(full.key.clone(), head);
+            let head = self.damages.read(target, full, || Head::read(target, full))?;
+            self.heads.extend(head.map(|head| (full.key.clone(), head)));
         }
-        Ok(self.heads[&full.key])
+        Ok(self.heads.get(&full.key).copied().unwrap_or_default())
     }
 }
 
@@ -171,12 +193,28 @@ pub(super) fn upload_and_verify(
     let Upload { object, stored, written } = upload(target, directory, copy, time_ms, data_dir)?;
     // Discard cached results: the upload may have replaced a corrupt object with the same name.
     cache.newest = None;
-    cache.retention_results.remove(&object.key);
-    let is_intact = passes(target, &object, |file| format::check_read_back(file, stored, written))?;
-    cache.newest = Some((object.key.clone(), is_intact));
-    if !is_intact {
-        target.remove(&[&object.key])?;
-        return Err(io::Error::other(format!("the new object {} was corrupt when read back", object.key)));
+    cache.verified_bases.remove(&object.key);
+    cache.damages.remove(&object);
+    let unread_count = cache.unread_uploads.take().map_or(0, |unread| unread.count);
+    match download(target, &object, |file| format::check_read_back(file, stored, written)) {
+        Ok(()) => cache.newest = Some(object.key.clone()),
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            target.remove(&[&object.key])?;
+            return Err(io::Error::other(format!(
+                "the new object {} was corrupt when read back",
+                object.key
+            )));
+        }
+        // Keep the object, because a restore may have permissions that the node lacks.
+        Err(error) => {
+            let error = format!("cannot read back the new object {}: {error}", object.key);
+            cache.unread_uploads = Some(UnreadUploads {
+                count: unread_count + 1,
+                last_at: Instant::now(),
+                error: error.clone(),
+            });
+            return Err(io::Error::other(error));
+        }
     }
     cache.heads.insert(
         object.key.clone(),

@@ -26,14 +26,15 @@ pub(super) enum Activity {
     Check,
 }
 
-/// Conditions to report even if the backup is up to date.
+/// Conditions to report even if the backup is up to date. The status shows the first that applies.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Warning {
     Divergence,
     OtherCluster,
+    Vanished,
+    Corruption,
     Clock,
     Removal,
-    Corruption,
 }
 
 /// Clones share the same state.
@@ -45,7 +46,7 @@ struct State {
     target: String,
     /// The latest attempt's error, indexed by `Activity`.
     errors: [Option<String>; 3],
-    warnings: [Option<String>; 5],
+    warnings: [Option<String>; 6],
     /// The last restorable log index, as of the check that began at `checked_at`.
     restorable_index: u64,
     checked_at: Instant,

@@ -26,7 +26,6 @@ impl BackupHost for Os {
         let BackupConfig { target, data_dir, .. } = settings.clone();
         Box::new(move || {
             let location = Location::parse(&target).map_err(io::Error::other)?;
-            location.create_once(&data_dir)?;
             let opened = location.open(Some(&data_dir))?;
             for warning in location.warnings() {
                 tracing::warn!("{warning}");

@@ -11,13 +11,14 @@ use raft_core::node::Consistency;
 use tokio::time::Instant;
 
 use super::catalog::{Catalog, Chain};
-use super::divergence;
+use super::divergence::{self, Unmatched};
 use super::full::{self, FullBackupDue, IntegrityCache};
 use super::health::{Activity, Warning};
+use super::retention;
+use super::scrub::{self, Scrub};
 use super::shared::{ActiveChain, Leadership, Shared};
 use super::target::Target;
 use super::upload_cursor::Writer;
-use super::{retention, scrub};
 use crate::store::Store;
 
 /// The maximum interval between maintenance passes, each of which lists all objects.
@@ -38,25 +39,17 @@ struct Maintenance<'a> {
     integrity: Arc<Mutex<IntegrityCache>>,
     /// When this process last uploaded a full backup.
     last_full_at: Option<Instant>,
-    /// When the next scrub is due, or `None` before the first.
-    scrub_at: Option<Instant>,
-    /// The last corrupt object. It leaves a gap, so the warning lasts until the object has expired or was moved away.
-    corruption: Option<scrub::Corruption>,
+    scrub: Scrub,
 }
 
 /// Runs maintenance passes on the leader. They continue while uploads are failing, because the target may be out of
 /// space, which deleting expired objects can fix.
 pub(super) async fn run(shared: &Arc<Shared>) {
-    let mut maintenance = Maintenance {
-        shared,
-        integrity: Arc::default(),
-        last_full_at: None,
-        scrub_at: None,
-        corruption: None,
-    };
+    let mut maintenance =
+        Maintenance { shared, integrity: Arc::default(), last_full_at: None, scrub: Scrub::new() };
     let mut backoff = FAILURE_BACKOFF;
-    while shared.wait(Duration::MAX, || shared.leadership().is_some() && shared.target.get().is_some()).await
-    {
+    let is_ready = || shared.leadership().is_some() && shared.is_target_prepared.load(Ordering::Relaxed);
+    while shared.wait(Duration::MAX, is_ready).await {
         let Some(leadership) = shared.leadership() else { continue };
         let current = shared.active_chain();
         let shipped_bytes = || current.as_ref().map_or(0, |current| current.progress.lock().bytes);
@@ -69,10 +62,13 @@ pub(super) async fn run(shared: &Arc<Shared>) {
         match result {
             Ok(bytes) => {
                 backoff = FAILURE_BACKOFF;
-                let until_scrub = maintenance.scrub_at.map_or(Duration::ZERO, |at| at - Instant::now());
                 let interval = (shared.settings.retention / 10).min(MAX_PASS_INTERVAL);
-                let interval = interval.min(until_scrub.max(scrub::MIN_PAUSE));
-                shared.wait(interval, || shipped_bytes() - bytes_before >= bytes || is_replaced()).await;
+                let is_scrub_due = || {
+                    let shipped_index = current.as_ref().map_or(0, |current| current.progress.lock().index);
+                    began.elapsed() >= scrub::MIN_PAUSE && maintenance.scrub.is_due(shipped_index)
+                };
+                let has_work = || shipped_bytes() - bytes_before >= bytes || is_scrub_due() || is_replaced();
+                shared.wait(interval, has_work).await;
             }
             Err(_) => {
                 // Each attempt may encode the whole store, so back off enough to spend at most 25% of the time on
@@ -94,51 +90,59 @@ impl Maintenance<'_> {
     ) -> io::Result<u64> {
         let stale_cutoff_ms = self.stale_cutoff_ms();
         let cutoff = retention::cutoff(self.shared, leadership);
-        let directory = current.as_ref().map(|current| current.progress.lock().directory.clone());
+        let progress = current.as_ref().map(|current| current.progress.lock().clone());
+        let uploaded = progress.as_ref().map_or(0, |progress| progress.index);
         let cluster = leadership.cluster.clone();
+        let integrity = Arc::clone(&self.integrity);
         let list = move |_: &Shared, Writer { target, .. }: Writer<'_>| {
             // Ignore errors: retention already warns if the target refuses deletes.
             _ = target.remove_unfinished(&cluster);
             let catalog = Catalog::list(target, &cluster)?;
-            let our_chain = directory.and_then(|directory| catalog.chain(&directory));
-            let diverged = our_chain
+            let integrity = &mut *integrity.lock();
+            integrity.refresh(target, &catalog);
+            let our_chain = progress.and_then(|progress| catalog.chain(&progress.directory));
+            let candidates = our_chain
                 .as_ref()
-                .map(|our_chain| divergence::find(target, &catalog, our_chain))
+                .map(|our_chain| divergence::find(target, integrity, &catalog, our_chain))
                 .transpose()?;
-            Ok((catalog, our_chain, diverged))
+            Ok((catalog, our_chain, candidates))
         };
         let (catalog, our_chain, candidates) = self.shared.with_target(list).await?;
-        let diverged = match our_chain.as_ref().zip(candidates) {
+        let unmatched = match our_chain.as_ref().zip(candidates) {
             Some((our_chain, candidates)) => {
                 self.report_divergence(leadership, our_chain, candidates).await?
             }
             None => None,
         };
-        let is_corrupt = match &our_chain {
-            Some(our_chain) => self.scrub_if_due(our_chain).await?,
-            None => false,
-        };
         let active_chain = current.clone();
         let integrity = Arc::clone(&self.integrity);
+        let mut scrub = self.scrub;
         let job = move |shared: &Shared, Writer { target, .. }: Writer<'_>| {
             let integrity = &mut *integrity.lock();
-            if let Some(diverged) = diverged
+            if let Some(unmatched) = &unmatched
                 && our_chain.as_ref().is_some_and(|our_chain| !our_chain.directory.is_format_1())
             {
-                divergence::update_flags(target, &catalog, &diverged);
+                divergence::update_flags(target, &catalog, unmatched);
             }
             // A failed deletion is only a warning, so that full backups continue.
             let delete_error =
                 retention::apply(target, integrity, &catalog, our_chain.as_ref(), cutoff).err();
             shared.health.set_warning(Warning::Removal, delete_error.as_ref().map(describe_delete_error));
-            match our_chain.zip(active_chain).filter(|_| !is_corrupt) {
-                Some((our_chain, current)) => {
-                    due_after_verifying(target, integrity, &our_chain, &current, stale_cutoff_ms)
-                }
-                None => Ok(FullBackupDue::Missing),
-            }
+            let Some((our_chain, current)) = our_chain.zip(active_chain) else {
+                return Ok((FullBackupDue::Missing, scrub));
+            };
+            let due = match scrub.run(target, integrity, &our_chain)? {
+                true => due_after_verifying(target, integrity, &our_chain, &current, stale_cutoff_ms)?,
+                false => FullBackupDue::Missing,
+            };
+            let warning = integrity.damages.warning();
+            let warning = warning.or_else(|| scrub::describe_gap(&catalog, &our_chain, uploaded));
+            let warning = warning.or_else(|| unmatched?.describe_undecided());
+            shared.health.set_warning(Warning::Corruption, warning);
+            Ok((due, scrub))
         };
-        let due = self.shared.with_target(job).await?;
+        let (due, scrub) = self.shared.with_target(job).await?;
+        self.scrub = scrub;
         let Some(current) = current else { return Ok(u64::MAX) };
         if due == FullBackupDue::Missing {
             *current.full_backup.lock() = None;
@@ -147,26 +151,6 @@ impl Maintenance<'_> {
             FullBackupDue::After(bytes) => Ok(bytes),
             FullBackupDue::Missing | FullBackupDue::Stale => self.take_full_backup(&current).await,
         }
-    }
-
-    /// Returns whether the entries after the latest full backup are corrupt. The scrub then stays due, so that it finds
-    /// them again until a new full backup has made them unnecessary.
-    async fn scrub_if_due(&mut self, our_chain: &Chain) -> io::Result<bool> {
-        if self.scrub_at.is_some_and(|at| Instant::now() < at) {
-            return Ok(false);
-        }
-        let chain = our_chain.clone();
-        let job = move |_: &Shared, writer: Writer<'_>| scrub::find_corruption(writer.target, &chain);
-        let found = self.shared.with_target(job).await?;
-        let is_corrupt = found.is_some();
-        self.corruption = found.or(self.corruption.take()).filter(|corrupt| corrupt.is_part_of(our_chain));
-        let warning = self.corruption.as_ref().map(scrub::Corruption::warning);
-        self.shared.health.set_warning(Warning::Corruption, warning);
-        if !is_corrupt && self.scrub_at.replace(Instant::now() + scrub::pause(our_chain)).is_some() {
-            // The rest of the pass then rereads the full backup.
-            self.integrity.lock().forget_newest();
-        }
-        Ok(is_corrupt)
     }
 
     /// Returns a cutoff time: a full backup older than this is due for replacement. Returns `None` if this process took
@@ -179,15 +163,15 @@ impl Maintenance<'_> {
         Some(self.shared.clock.unchecked_ms().saturating_sub(interval.as_millis() as u64))
     }
 
-    /// Reports and returns the diverged chains. Returns `None` if this node is no longer the leader, because its
+    /// Reports the diverged chains, and returns those to flag. Returns `None` if this node is no longer the leader, because its
     /// successor's chain would look diverged too.
     async fn report_divergence(
         &self,
         leadership: &Leadership,
         our_chain: &Chain,
-        mut candidates: Vec<Chain>,
-    ) -> io::Result<Option<Vec<Chain>>> {
-        if !candidates.is_empty() {
+        mut candidates: Unmatched,
+    ) -> io::Result<Option<Unmatched>> {
+        if candidates.chains().next().is_some() {
             let is_leading = || self.shared.leadership().is_some_and(|latest| latest.term == leadership.term);
             if self.shared.read(Consistency::Linearizable, |_| ()).await.is_none() || !is_leading() {
                 return Ok(None);
@@ -198,11 +182,14 @@ impl Maintenance<'_> {
             };
             candidates = self.shared.with_target(check).await?;
         }
-        self.shared.health.set_warning(Warning::Divergence, divergence::describe(&candidates, our_chain));
+        self.shared
+            .health
+            .set_warning(Warning::Divergence, divergence::describe(&candidates.diverged, our_chain));
         Ok(Some(candidates))
     }
 
     async fn take_full_backup(&mut self, current: &Arc<ActiveChain>) -> io::Result<u64> {
+        self.integrity.lock().check_upload_pause()?;
         let store = self.shared.read(Consistency::Serializable, Store::clone).await;
         let store = store.ok_or_else(|| io::Error::other("the store is not available"))?;
         let now_ms = self.shared.clock.ms_ignoring_step();

@@ -7,10 +7,12 @@
 //!
 //! * Formats: object [`names`], [`entries`] objects, and the [`catalog`] that groups objects into chains.
 //! * Backup: [`archiver`] starts three tasks. [`shipper`] uploads entries through [`upload_cursor`]. [`maintenance`] takes
-//!   [`full`] backups, applies [`retention`], runs the [`scrub`] and detects [`divergence`]. [`monitor`] compares the [`tail`] of
-//!   the target with the node's log, and updates [`health`]. [`earlier_cluster`] notices that the nodes have lost their data.
+//!   [`full`] backups, applies [`retention`], runs the [`scrub`], tracks [`damage`] and detects [`divergence`]. [`monitor`]
+//!   compares the [`tail`] of the target with the node's log, and updates [`health`]. [`earlier_cluster`] notices that the nodes
+//!   have lost their data, and [`vanished`] that the target has.
 //! * Restore: [`source`] lists a target, [`selection`] chooses the chain, [`timeline`] maps a time to a log index, and
-//!   [`replay`] rebuilds the store. [`undo`] compares two restore points, [`audit`] tells who changed a key, and [`report`] lists what can be restored.
+//!   [`replay`] rebuilds the store. [`undo`] compares two restore points,
+//!   [`audit`] tells who changed a key, and [`report`] lists what can be restored.
 //!
 //! Invariant (chain): a chain's entries are written contiguously, so a gap means that an object is missing. A leader
 //! extends a chain only if its journal contains that chain's last entries, and otherwise starts a new chain.
@@ -24,6 +26,7 @@
 mod archiver;
 mod audit;
 mod catalog;
+mod damage;
 mod divergence;
 mod earlier_cluster;
 mod entries;
@@ -31,6 +34,7 @@ mod full;
 #[cfg(any(test, fuzzing))]
 mod fuzz;
 mod health;
+mod hint_file;
 mod host;
 mod maintenance;
 mod monitor;
@@ -51,6 +55,7 @@ mod timeline;
 mod undo;
 mod undo_namespace;
 mod upload_cursor;
+mod vanished;
 
 pub(crate) use archiver::Archiver;
 pub(crate) use health::{Health, Report};

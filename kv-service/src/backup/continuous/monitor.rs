@@ -6,17 +6,19 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::fs::{File, Fs};
+use raft_core::fs::Fs;
 use raft_core::node::Consistency;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::health::{Activity, Health, MAX_LAG_TIME};
+use super::hint_file;
 use super::names::{Directory, Object};
 use super::shared::{Shared, was_skewed};
 use super::tail;
 use super::target::Target;
 use super::upload_cursor::Writer;
+use super::vanished::Seen;
 use crate::store::journal::HistoryPoint;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -29,7 +31,7 @@ const CLOCK_INTERVAL: Duration = Duration::from_secs(60);
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The file in the data directory that records when the current lag began.
+/// The file in the data directory that records when the current lag began, and a log index that was not yet backed up.
 const LAG_FILE: &str = crate::node::data_dir::SmallFile::BackupBehindSince.name();
 
 #[derive(Clone, Default)]
@@ -83,6 +85,10 @@ async fn check(shared: &Arc<Shared>, state: &mut MonitorState, is_leading: bool)
         } else {
             next.newest = None;
         }
+        if next.newest.is_some() {
+            shared.witness.record(&cluster, Seen::AnyObject);
+        }
+        shared.witness.recheck(target, &shared.health, &cluster)?;
         if is_first
             && let Some(newest) = &next.newest
             && !Directory::parse(newest.directory()).is_format_1()
@@ -103,6 +109,14 @@ async fn check(shared: &Arc<Shared>, state: &mut MonitorState, is_leading: bool)
 
 impl MonitorState {
     fn find_newest(&mut self, target: &dyn Target, cluster: &str, log_end: u64) -> io::Result<()> {
+        // While the backup ends where this node's log does, a HEAD request proves as much as a listing, at a tenth of
+        // the price.
+        if let Some(newest) = &self.newest
+            && newest.end.index == log_end
+            && target.exists(&newest.key).unwrap_or(false)
+        {
+            return Ok(());
+        }
         if let Some(previous) = self.newest.take() {
             self.newest = tail::newest_since(target, cluster, &previous)?;
             // Skip the full search as long as the leader is making progress, however slowly.
@@ -157,7 +171,7 @@ async fn track_lag(
     let read = {
         let fs = fs.clone();
         let path = path.clone();
-        spawn_blocking(move || read_lag_file(&fs, &path))
+        spawn_blocking(move || hint_file::read(&fs, &path))
     };
     let inherited = read.await.ok().and_then(Result::ok);
     let mut is_recorded = inherited.is_some();
@@ -177,23 +191,10 @@ async fn track_lag(
             let fs = fs.clone();
             let path = path.clone();
             // The file is only a hint, so a failed write (on a full disk, say) is ignored.
-            spawn_blocking(move || _ = write_lag_file(&fs, &path, record));
+            spawn_blocking(move || _ = hint_file::write(&fs, &path, record));
         }
         sleep(SAMPLE_INTERVAL).await;
     }
-}
-
-/// Returns when the lag began, and a log index that was not yet backed up.
-fn read_lag_file(fs: &impl Fs, path: &Path) -> io::Result<(u64, u64)> {
-    let mut numbers = [[0; 8]; 2];
-    fs.open(path, false)?.read_exact_at(numbers.as_flattened_mut(), 0)?;
-    Ok((u64::from_le_bytes(numbers[0]), u64::from_le_bytes(numbers[1])))
-}
-
-fn write_lag_file(fs: &impl Fs, path: &Path, record: Option<(u64, u64)>) -> io::Result<()> {
-    _ = fs.remove_file(path);
-    let Some((since_ms, index)) = record else { return Ok(()) };
-    fs.create_new(path)?.write_all_at([since_ms, index].map(u64::to_le_bytes).as_flattened(), 0)
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 //! TARGET/CLUSTER/LEADER/FIRST-LAST_rREVISION_TIME.entries       the entries FIRST to LAST
 //! TARGET/CLUSTER/LEADER/INDEX_rREVISION_TIME_cCLUSTERTIME.mark  empty; records that the log ended at INDEX at TIME
 //! TARGET/CLUSTER/LEADER/diverged                                empty; flags entries that the cluster's log lacks
+//! TARGET/CLUSTER/vanished                                       empty; flags that earlier objects have vanished
 //!
 //! LEADER, format 1   TIME_ID
 //! LEADER, format 2   TIME_ID_since-TIME[_after-ID-INDEX-TIME][_skewed]
@@ -12,8 +13,8 @@
 //! `since` is when the cluster's backup began. `after` names the parent directory, with its last index and time.
 //! `skewed` means that the leader's clock disagreed with the target's.
 
-use std::fmt;
 use std::time::Duration;
+use std::{fmt, io};
 
 use crate::config::time::Time;
 use crate::store::journal::HistoryPoint;
@@ -24,6 +25,9 @@ pub(super) const UPLOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The empty object that flags a diverged directory, so that retention keeps it.
 pub(super) const DIVERGED: &str = "diverged";
+
+/// The empty object that flags a cluster's directory whose earlier objects have vanished.
+pub(super) const VANISHED: &str = "vanished";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
@@ -104,6 +108,15 @@ impl Object {
         matches!(self.kind, Kind::Mark { .. })
     }
 
+    /// Adds the key to a read error, unless the error already names it.
+    pub(super) fn name_in(&self, error: &io::Error) -> io::Error {
+        let text = error.to_string();
+        io::Error::new(
+            error.kind(),
+            if text.starts_with(&self.key) { text } else { format!("{}: {text}", self.key) },
+        )
+    }
+
     /// The path of its directory in the target.
     pub(super) fn directory(&self) -> &str {
         self.key.rsplit_once('/').map_or("", |(directory, _)| directory)
@@ -165,6 +178,13 @@ impl Directory {
             parent: part("after-").and_then(parent),
             is_skewed: part("skewed").is_some(),
         }
+    }
+
+    /// Whether a leader has named this directory. Any other belongs to the operator, even if it holds copies of objects.
+    pub(super) fn is_generated(path: &str) -> bool {
+        let directory = Self::parse(path);
+        let has_id = directory.id.len() == 8 && directory.id.bytes().all(|byte| byte.is_ascii_hexdigit());
+        has_id && !directory.cluster.contains('/') && directory.to_string() == path
     }
 
     pub(super) const fn is_format_1(&self) -> bool {

@@ -12,13 +12,13 @@ use super::catalog::Chain;
 use super::entries::{self, Downloaded, Entries, is_unusable};
 use super::names::Object;
 use super::target::{Location, Target};
-use crate::backup::format::{self, ReadError};
-use crate::memory::Allowance;
+use crate::backup::format;
+use crate::memory::{Allowance, Shortage};
 use crate::store::journal::{HistoryPoint, Record};
 use crate::store::{Keep, Store};
 
 /// The number of objects that are fetched at once.
-const PARALLEL_READS: usize = 16;
+pub(super) const PARALLEL_READS: usize = 16;
 
 /// Something that a replay has to report.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,6 +33,8 @@ pub(super) enum ProblemKind {
     Corrupt,
     /// The object may be intact, but has a newer format.
     Unsupported,
+    /// The object may be intact, but the target does not return it.
+    Unreadable,
     ClockSkew,
 }
 
@@ -109,21 +111,34 @@ impl Reader<'_> {
     /// Rebuilds the store at `goal`, starting from the newest intact full backup at or before it.
     pub(super) fn restore(&self, chain: &Chain, goal: Goal) -> io::Result<Result<Replayed, ReplayFailure>> {
         let mut problems = Vec::from_iter(self.describe_missing_full(chain));
+        // The unreadable object may be intact, so a restore that fails without it reports no corruption.
+        let mut read_error = None;
         for full in chain.full_backups().rev().filter(|full| goal.compare(full.end).is_le()) {
-            let mut replayed = match self.load(chain, full)? {
-                Ok(store) => Replayed { store, point: full.end, problems },
-                Err(problem) => {
+            let mut replayed = match self.load(chain, full) {
+                Ok(Ok(store)) => Replayed { store, point: full.end, problems },
+                Ok(Err(problem)) => {
                     problems.push(problem);
                     continue;
                 }
+                // An older full backup leads to the same state.
+                Err(error)
+                    if Shortage::from_io_error(&error).is_none() && self.target.check_available().is_ok() =>
+                {
+                    let text = format!("{}/{error}", self.location);
+                    problems.push(Problem { kind: ProblemKind::Unreadable, text });
+                    read_error.get_or_insert(error);
+                    continue;
+                }
+                Err(error) => return Err(error),
             };
             // If the replay fails, do not try older full backups: they would need the same entries.
-            return Ok(match self.replay(chain, &mut replayed, goal, &mut ())? {
-                true => Ok(replayed),
-                false => Err(ReplayFailure { problems: replayed.problems, newest: Some(replayed.point) }),
-            });
+            if self.replay(chain, &mut replayed, goal, &mut ())? {
+                return Ok(Ok(replayed));
+            }
+            let failure = ReplayFailure { problems: replayed.problems, newest: Some(replayed.point) };
+            return read_error.map_or(Ok(Err(failure)), Err);
         }
-        Ok(Err(ReplayFailure { problems, newest: None }))
+        read_error.map_or(Ok(Err(ReplayFailure { problems, newest: None })), Err)
     }
 
     pub(super) fn describe_missing_full(&self, chain: &Chain) -> Option<Problem> {
@@ -150,7 +165,7 @@ impl Reader<'_> {
             ErrorKind::InvalidData => (ProblemKind::Corrupt, format!("{path} is damaged: {error}")),
             ErrorKind::NotFound => (ProblemKind::Missing, format!("{path} is missing")),
             _ if is_unusable(error) => (ProblemKind::Unsupported, format!("{path} cannot be read: {error}")),
-            kind => return Err(io::Error::new(kind, format!("{}: {error}", object.key))),
+            _ => return Err(object.name_in(error)),
         };
         Ok(Problem { kind, text })
     }
@@ -169,13 +184,7 @@ impl Reader<'_> {
             {
                 Ok(store) if HistoryPoint::from_store(&store, full.end.time_ms) == full.end => Ok(store),
                 Ok(_) => Err(corrupt("the full backup's log index or revision does not match its name")),
-                Err(ReadError::Io(error)) => Err(error),
-                Err(ReadError::Length) => Err(corrupt("invalid backup size")),
-                Err(ReadError::Corrupt(reason)) => Err(corrupt(&reason)),
-                Err(ReadError::Newer(format)) => Err(io::Error::new(
-                    ErrorKind::Unsupported,
-                    format!("unsupported format {format}: upgrade kvd"),
-                )),
+                Err(error) => Err(error.into()),
             }
         };
         match read() {
@@ -239,7 +248,7 @@ impl Reader<'_> {
         Ok(goal.compare(reached).is_ge())
     }
 
-    fn fetch(&self, objects: &[&Object]) -> Vec<io::Result<Downloaded>> {
+    pub(super) fn fetch(&self, objects: &[&Object]) -> Vec<io::Result<Downloaded>> {
         let target = self.target;
         thread::scope(|scope| {
             let start = |object| {

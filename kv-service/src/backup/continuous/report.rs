@@ -11,7 +11,7 @@ use raft_core::block::EntryKind;
 
 use super::catalog::Chain;
 use super::entries::Entries;
-use super::names::Object;
+use super::names::{Object, VANISHED};
 use super::replay::{Goal, Observer, Problem, ProblemKind, Reader, Replayed};
 use super::selection::{self, MAX_UPLOAD_GAP_MS, RestorePoint};
 use super::target::Location;
@@ -255,7 +255,8 @@ fn healing_steps(location: &Location, cluster: &str) -> String {
          1. Move its directory into another one, outside the target, where its intact ranges stay restorable:\n     \
          {command}\n  \
          2. Leave the nodes running. The leader notices within seconds, and uploads a new full backup.\n  \
-         3. Run kvd snapshot verify again after ten seconds.\n"
+         3. Run kvd snapshot verify again after ten seconds, and delete {} to clear the leader's warning.\n",
+        printable(&format!("{path}/{VANISHED}"))
     )
 }
 

@@ -14,7 +14,7 @@ use super::catalog::{Catalog, Chain};
 use super::divergence;
 use super::entries;
 use super::full::IntegrityCache;
-use super::names::Object;
+use super::names::{Directory, Object};
 use super::shared::{Leadership, Shared};
 use super::target::Target;
 use crate::store::timestamps_of;
@@ -35,7 +35,6 @@ pub(super) fn apply(
 ) -> io::Result<()> {
     let chains = catalog.leaf_chains();
     let Some(our_chain) = our_chain.or(chains.last()) else { return Ok(()) };
-    integrity.retain(catalog);
     // If nothing precedes the base, skip the cost of verifying it.
     let has_single_full = chains.len() == 1 && our_chain.full_backups().nth(1).is_none();
     let cutoff =
@@ -44,8 +43,8 @@ pub(super) fn apply(
     let mut newest_base = find_base(target, integrity, our_chain, cutoff)?;
     let our_base = newest_base;
     keep_from(&mut needed, our_chain, our_base);
-    let diverged = divergence::find(target, catalog, our_chain)?;
-    diverged.iter().for_each(|other| keep_from(&mut needed, other, None));
+    let unmatched = divergence::find(target, integrity, catalog, our_chain)?;
+    unmatched.chains().for_each(|other| keep_from(&mut needed, other, None));
     for other in chains.iter().rev().filter(|other| other.path != our_chain.path) {
         let end = other.end();
         let is_earlier = end.index <= our_chain.start().index && end.time_ms <= our_chain.start().time_ms;
@@ -58,8 +57,12 @@ pub(super) fn apply(
         newest_base = newest_base.or(base);
         keep_from(&mut needed, other, base.or_else(|| shared_base(other, our_chain)));
     }
-    let mut expired: Vec<_> =
-        catalog.objects().filter(|object| !needed.contains(&object.key.as_str())).collect();
+    let mut expired: Vec<_> = catalog
+        .objects()
+        .filter(|object| {
+            !needed.contains(&object.key.as_str()) && Directory::is_generated(object.directory())
+        })
+        .collect();
     // Delete full backups first, then entries from oldest to newest, so that an interruption never leaves a full backup
     // without its entries.
     expired.sort_by_key(|object| (!object.is_full(), object.end.index));
@@ -103,8 +106,12 @@ fn shared_base<'a>(other: &'a Chain, our_chain: &Chain) -> Option<&'a Object> {
 /// Adds the objects from `base` onwards to `needed`. This includes the entry at the base's own index, which the next
 /// leader may compare with its log.
 fn keep_from<'a>(needed: &mut BTreeSet<&'a str>, chain: &'a Chain, base: Option<&Object>) {
-    let kept =
-        chain.objects.iter().filter(|object| base.is_none_or(|base| object.end.index >= base.end.index));
+    // On an idle cluster, a full backup has the same index as the damaged one that it replaces.
+    let is_before = |object: &Object, base: &Object| match object.is_full() {
+        true => object.end < base.end,
+        false => object.end.index < base.end.index,
+    };
+    let kept = chain.objects.iter().filter(|object| base.is_none_or(|base| !is_before(object, base)));
     needed.extend(kept.map(|object| object.key.as_str()));
 }
 

@@ -23,6 +23,7 @@ use super::host::OpenTarget;
 use super::names::Directory;
 use super::target::Target;
 use super::upload_cursor::Writer;
+use super::vanished::Witness;
 use crate::config::BackupConfig;
 use crate::store::Store;
 use crate::store::journal::Journal;
@@ -41,8 +42,11 @@ pub(super) struct Shared {
     pub(super) clock: WallClock,
     pub(super) cluster_clock: ClusterClock,
     pub(super) health: Health,
-    pub(super) open_target: OpenTarget,
+    pub(super) opener: OpenTarget,
     pub(super) target: OnceLock<Arc<dyn Target>>,
+    /// Whether [`Target::prepare`] has succeeded.
+    pub(super) is_target_prepared: AtomicBool,
+    pub(super) witness: Witness,
     /// The seed of the next random number.
     pub(super) seed: AtomicU64,
     pub(super) is_stopping: watch::Sender<bool>,
@@ -126,6 +130,15 @@ impl Shared {
         timeout(READ_TIMEOUT, self.node.read(consistency, query)).await.ok()?.ok()
     }
 
+    /// Returns the target without preparing it for uploads. May block.
+    pub(super) fn open_target(&self) -> io::Result<&dyn Target> {
+        if let Some(target) = self.target.get() {
+            return Ok(&**target);
+        }
+        let opened = (self.opener)()?;
+        Ok(&**self.target.get_or_init(|| opened))
+    }
+
     /// Runs a job that uses the target, on a blocking thread.
     pub(super) async fn with_target<R: Send + 'static>(
         self: &Arc<Self>,
@@ -133,18 +146,13 @@ impl Shared {
     ) -> io::Result<R> {
         let shared = Arc::clone(self);
         let run = move || {
-            let target = match shared.target.get() {
-                Some(target) => target,
-                None => {
-                    let opened = (shared.open_target)()?;
-                    shared.target.get_or_init(|| opened)
-                }
-            };
+            let target = shared.open_target()?;
+            if !shared.is_target_prepared.load(Ordering::Relaxed) {
+                target.prepare()?;
+                shared.is_target_prepared.store(true, Ordering::Relaxed);
+            }
             let random = || xxh3_64_with_seed(&[], shared.seed.fetch_add(1, Ordering::Relaxed)) as u32;
-            job(
-                &shared,
-                Writer { target: &**target, journal: &shared.journal, clock: &shared.clock, random: &random },
-            )
+            job(&shared, Writer { target, journal: &shared.journal, clock: &shared.clock, random: &random })
         };
         spawn_blocking(run).await?
     }

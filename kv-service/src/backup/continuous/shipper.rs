@@ -18,6 +18,7 @@ use super::names::UPLOAD_INTERVAL;
 use super::retention;
 use super::shared::{ActiveChain, Leadership, Shared, UploadProgress, was_skewed};
 use super::upload_cursor::{Position, PositionLost, Writer, require_object};
+use super::vanished::Seen;
 use crate::store::journal::HistoryPoint;
 use crate::store::{Store, VERSION_5};
 
@@ -45,6 +46,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
             position: None,
             active_chain: Arc::default(),
             new_chain_at: None,
+            unreadable_since: None,
             flush_at: Instant::now(),
         };
         shipper.run_term().await;
@@ -75,6 +77,8 @@ struct Shipper<'a> {
     active_chain: Arc<ActiveChain>,
     /// When to fall back to a new full backup. Set only while uploads are failing.
     new_chain_at: Option<Instant>,
+    /// Since when the target has listed its objects, but failed to return those at the end of the chain.
+    unreadable_since: Option<Instant>,
     /// When all pending entries are next uploaded. Until then, a journal segment is uploaded only once it has filled
     /// up.
     flush_at: Instant,
@@ -138,7 +142,7 @@ impl Shipper<'_> {
         }
         self.flush_at = Instant::now() + UPLOAD_INTERVAL;
         if self.position.is_none() {
-            let catalog = self.list().await?;
+            let catalog = self.list().await.inspect_err(|_| self.unreadable_since = None)?;
             // A linearizable read ensures that the journal has every entry that was committed before the listing.
             if self.shared.read(Consistency::Linearizable, |_| ()).await.is_none() {
                 return Ok(());
@@ -164,6 +168,7 @@ impl Shipper<'_> {
         let cluster = self.leadership.cluster.clone();
         let job = move |shared: &Shared, writer: Writer<'_>| {
             let catalog = Catalog::list(writer.target, &cluster)?;
+            shared.witness.check(writer.target, &shared.health, &cluster, &catalog)?;
             shared.compare_clocks(writer.target, was_skewed(catalog.directories(&cluster).next_back()))?;
             Ok(catalog)
         };
@@ -172,8 +177,16 @@ impl Shipper<'_> {
 
     async fn init_position(&mut self, catalog: Catalog, may_start_chain: bool) -> io::Result<()> {
         let cluster = self.leadership.cluster.clone();
+        let is_overdue = self.unreadable_since.is_some_and(|since| since.elapsed() >= NEW_CHAIN_AFTER);
         let job = move |_: &Shared, writer: Writer<'_>| {
-            let found = Position::find(writer, &cluster, &catalog)?;
+            let found = match Position::find(writer, &cluster, &catalog) {
+                // The target lists its objects, but has long failed to return one that the comparison needs.
+                Err(error) if is_overdue && may_start_chain => {
+                    tracing::warn!("cannot compare the backup with this node's log: {error}");
+                    None
+                }
+                found => found?,
+            };
             if !may_start_chain {
                 return Ok(found);
             }
@@ -183,7 +196,9 @@ impl Shipper<'_> {
             }
             Ok(found.or_else(|| Some(Position::new_chain(writer, &cluster, &catalog))))
         };
-        self.position = self.shared.with_target(job).await?;
+        let position = self.shared.with_target(job).await;
+        self.unreadable_since = position.is_err().then(|| self.unreadable_since.unwrap_or_else(Instant::now));
+        self.position = position?;
         self.active_chain = Arc::default();
         Ok(())
     }
@@ -197,8 +212,13 @@ impl Shipper<'_> {
         let Some(mut position) = self.position.take() else { return Ok(()) };
         let began = Instant::now();
         let full_backup = self.active_chain.full_backup.lock().clone();
-        let job = move |_: &Shared, writer: Writer<'_>| {
+        let cluster = self.leadership.cluster.clone();
+        let job = move |shared: &Shared, writer: Writer<'_>| {
             let shipped = position.ship(writer, index, mark).and_then(|bytes| {
+                if !position.path.is_empty() {
+                    let seen = if full_backup.is_some() { Seen::FullBackup } else { Seen::AnyObject };
+                    shared.witness.record(&cluster, seen);
+                }
                 // A slow move of the chain, or an expiry rule, takes the full backup but leaves the latest entries.
                 require_object(writer.target, full_backup.as_deref())?;
                 Ok(bytes)

@@ -20,6 +20,16 @@ pub(crate) type Contents<'a> = &'a dyn Fn(&mut dyn Write) -> io::Result<()>;
 /// An object store whose keys are `/`-separated paths. Implementations must return `NotFound` only for a missing
 /// object. They must never return `InvalidData`, which callers take to mean that an object is corrupt.
 pub(crate) trait Target: Send + Sync {
+    /// Whether the target is known not to exist yet, and so holds no backup. A node creates such a target itself.
+    fn is_absent(&self) -> io::Result<bool> {
+        Ok(false)
+    }
+
+    /// Makes the target ready for a node's uploads.
+    fn prepare(&self) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Returns the key and size of each object under `directory` whose key sorts after `after`. The directory need not
     /// exist, but the target must.
     fn list(&self, directory: &str, after: &str) -> io::Result<Vec<(String, u64)>>;
@@ -27,6 +37,11 @@ pub(crate) trait Target: Send + Sync {
     /// Returns the paths of the immediate subdirectories. Production targets override this to avoid listing every object.
     fn directories(&self, directory: &str) -> io::Result<BTreeSet<String>> {
         Ok(self.list(directory, "")?.iter().filter_map(|(key, _)| child_directory(directory, key)).collect())
+    }
+
+    /// Fails if the whole target is unavailable. This tells an outage from an error that concerns one object.
+    fn check_available(&self) -> io::Result<()> {
+        self.directories("").map(drop)
     }
 
     fn exists(&self, key: &str) -> io::Result<bool>;
@@ -99,15 +114,6 @@ impl Location {
             Self::Bucket { name, prefix } => Ok(Box::new(s3::Bucket::new(name, prefix, data_dir.is_none())?)),
             #[cfg(not(feature = "s3"))]
             Self::Bucket { .. } => Err(io::ErrorKind::Unsupported.into()),
-        }
-    }
-
-    /// Creates the target directory, unless this node has used it before. If a previously used directory is missing,
-    /// its disk is probably unmounted, and recreating the directory would hide the problem.
-    pub(super) fn create_once(&self, data_dir: &Path) -> io::Result<()> {
-        match self {
-            Self::Directory(root) => directory::create_once(root, data_dir),
-            Self::Bucket { .. } => Ok(()),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 mod chains;
 mod compression;
+mod damage;
 mod false_alarms;
 mod times;
 

@@ -60,11 +60,12 @@ impl PositionLost {
 
 /// Fails with [`PositionLost`] if there is a `key`, and its object has disappeared.
 pub(super) fn require_object(target: &dyn Target, key: Option<&str>) -> io::Result<()> {
-    match key {
-        Some(key) if !target.exists(key)? => {
-            Err(io::Error::other(PositionLost::ObjectMissing(key.to_owned())))
-        }
-        _ => Ok(()),
+    let Some(key) = key else { return Ok(()) };
+    match target.exists(key) {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(io::Error::other(PositionLost::ObjectMissing(key.to_owned()))),
+        // An unreadable object must not stop the uploads. The scrub reports and replaces it.
+        Err(_) => target.check_available(),
     }
 }
 

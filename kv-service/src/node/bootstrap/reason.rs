@@ -103,6 +103,11 @@ pub(crate) enum Reason {
     EarlierBackup {
         description: String,
     },
+    /// This node would create a cluster, but cannot tell whether its backup target has an earlier one.
+    BackupTargetFails {
+        target: String,
+        error: String,
+    },
     /// This node was restored, and a node that belongs or leads to another cluster is in its way.
     Rival {
         peer: NodeLabel,
@@ -264,6 +269,11 @@ impl Reason {
                  is not mounted, mount it and restart the node. If the data is lost, stop the node, empty its directory, and \
                  run kvd snapshot restore. To start empty, move that backup out of the target, or choose another \
                  --backup-to"
+            ),
+            Self::BackupTargetFails { target, error } => format!(
+                "this node has no data, and cannot check its backup target {target} for an earlier cluster: {error}. It \
+                 keeps retrying, and will not create an empty cluster until the target answers. Mount, create or repair \
+                 the target, or restart the node with another --backup-to or none"
             ),
             Self::Rival { peer, address } => format!(
                 "this node was restored from a backup, but {peer} at {address} still runs with other data. If that node \

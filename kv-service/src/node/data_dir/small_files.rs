@@ -74,6 +74,8 @@ small_files! {
     Addresses = "addresses",
     /// When the backup first fell behind.
     BackupBehindSince = "backup-behind-since",
+    /// What the node has seen of its cluster's backup in the target.
+    BackupSeen = "backup-seen",
     /// The last state digest that an application's replicas agreed on.
     Digest = "digest",
     /// The entry after which the node's data differs from that of the majority.
@@ -105,6 +107,7 @@ impl SmallFile {
             Self::Adopted | Self::Restored => transition == Transition::NewNode,
             // These are specific to one cluster, and both a restore and a recovery create a new one.
             Self::Addresses
+            | Self::BackupSeen
             | Self::Lineage
             | Self::Diverged
             | Self::Outlived
@@ -184,8 +187,8 @@ mod tests {
         assert_eq!(
             surviving_files(Transition::NewNode),
             format!(
-                "format- ancestor- recovered- bump- {markers} adopted- restored addresses digest diverged outlived \
-                 outvoted lineage promise takeovers types {foreign}"
+                "format- ancestor- recovered- bump- {markers} adopted- restored addresses backup-seen digest diverged \
+                 outlived outvoted lineage promise takeovers types {foreign}"
             )
         );
         assert_eq!(

@@ -133,11 +133,11 @@ impl SimTarget {
 
 impl Target for SimTarget {
     fn list(&self, directory: &str, after: &str) -> io::Result<Vec<(String, u64)>> {
+        let bucket = self.connect()?;
         // A second cluster can be created only while its node cannot see the first one's backup.
         if self.from_second_cluster && directory.is_empty() {
-            return Err(ErrorKind::PermissionDenied.into());
+            return Ok(Vec::new());
         }
-        let bucket = self.connect()?;
         let found =
             bucket.objects.iter().filter(|(key, _)| key.starts_with(directory) && key.as_str() > after);
         Ok(found.map(|(key, object)| (key.clone(), object.bytes.len() as u64)).collect())

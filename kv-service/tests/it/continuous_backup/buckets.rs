@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use tokio::time::sleep;
 
 use super::s3_server::S3Server;
-use super::{incompressible, restore, snapshot, wait_for_backup_failing, wait_for_backup_of};
+use super::{incompressible, restore, snapshot, wait_for_backup_of, wait_for_note};
 use crate::cluster::{Cluster, eventually};
 use crate::metrics::scrape;
 use crate::testkit::mock_bucket::{Behavior, MockBucket, proxy};
@@ -137,6 +137,27 @@ async fn a_restore_survives_an_outage_and_never_reports_it_as_corruption() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
+async fn a_new_leader_replaces_a_backup_whose_objects_were_all_archived() {
+    let (mut cluster, bucket) = with_mock(&[]);
+    let node = &mut cluster.nodes[0];
+    node.start();
+    node.wait_for_log("stored a full backup").await;
+    assert!(node.terminate().await.success());
+    let archived: Vec<_> = bucket.state().objects.keys().cloned().collect();
+    bucket.set_rule(move |request| match request.method == "GET" && archived.contains(&request.key) {
+        true => s3_error(403, "InvalidObjectState", ""),
+        false => Behavior::Normal,
+    });
+    node.start();
+    let revision = node.direct_client().put("key", "value").await.unwrap().revision;
+    wait_for_note(node, ".entries: ").await;
+    // The leader first allows 20 s for a short fault.
+    sleep(Duration::from_secs(15)).await;
+    wait_for_backup_of(&node.program, TARGET, revision).await;
+}
+
+#[tokio::test]
 async fn unrelated_keys_block_neither_the_backup_nor_a_restore() {
     let (mut cluster, bucket) = with_mock(&[]);
     for key in ["/saved.db", "old//saved.db", "./saved.db", "old/../saved.db", "saved\t.db", "saved&#13;"] {
@@ -162,7 +183,8 @@ async fn an_error_that_echoes_the_request_does_not_leak_the_token() {
         )
     });
     cluster.nodes[0].start();
-    let note = wait_for_backup_failing(&cluster.nodes[0], true).await;
+    wait_for_note(&cluster.nodes[0], "SignatureDoesNotMatch").await;
+    let note = cluster.nodes[0].wait_for_status().await.note.unwrap();
     let restored = restore(&cluster, TARGET, &[]).1;
     for text in [note, cluster.nodes[0].log(), restored.err] {
         assert!(text.contains("SignatureDoesNotMatch") && !text.contains("of-the-session"), "{text}");

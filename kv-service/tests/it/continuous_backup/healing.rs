@@ -80,7 +80,8 @@ async fn a_target_that_loses_its_mount_is_reported_until_the_operator_accepts_th
     assert!(wait_for_backup_failing(&cluster.nodes[0], true).await.contains("no longer mounted"));
     assert_eq!(objects(&target, ""), [] as [PathBuf; 0]);
     fs::remove_file(cluster.nodes[0].dir.join("backup-mount")).unwrap();
-    wait_for_backup_failing(&cluster.nodes[0], false).await;
+    wait_for_note(&cluster.nodes[0], "have vanished").await;
+    wait_for_backup_of(&kvd(), path_str(&target), 1).await;
 }
 
 #[tokio::test]
@@ -97,7 +98,43 @@ async fn an_empty_node_joins_but_creates_no_cluster_beside_an_earlier_backup() {
     node.start();
     node.wait_for_log("will not create an empty cluster").await;
     assert_eq!(node.wait_for_status().await.cluster_id, None);
-    // Without its directory, the target fails, which is no reason to wait.
+    // Without its directory, the target is known to hold no backup.
     fs::rename(&target, target.with_extension("archived")).unwrap();
     assert_eq!(node.direct_client().get("key").await.unwrap().value, None);
+}
+
+#[tokio::test]
+async fn an_empty_node_creates_no_cluster_until_its_target_answers() {
+    let mut cluster = Cluster::plan(1, &[]);
+    let share = cluster.scratch().join("share");
+    let node = &mut cluster.nodes[0];
+    node.start_with(&["--backup-to", path_str(&share.join("kvd"))]);
+    node.wait_for_log("Mount, create or repair the target, or restart").await;
+    wait_for_note(node, &format!("its parent directory {}: No such file", share.display())).await;
+    assert_eq!(node.wait_for_status().await.cluster_id, None);
+    fs::create_dir(&share).unwrap();
+    node.wait_for_log("stored a full backup").await;
+}
+
+#[tokio::test]
+async fn a_backup_that_vanishes_during_a_restart_is_reported_until_its_flag_is_deleted() {
+    let (mut cluster, target) = cluster_with_dir_target(1, &[]);
+    let node = &mut cluster.nodes[0];
+    node.start();
+    node.wait_for_log("stored a full backup").await;
+    assert!(node.terminate().await.success());
+    fs::rename(&target, target.with_file_name("share")).unwrap();
+    fs::create_dir(&target).unwrap();
+    node.start();
+    wait_for_backup_of(&kvd(), path_str(&target), 1).await;
+    node.restart_with(&[]);
+    wait_for_note(node, "have vanished").await;
+    assert_eq!(scrape(&node.client).await["kv_backup_warning"], 1.0);
+
+    let full = objects(&target, ".kvd").remove(0);
+    fs::remove_file(full.ancestors().nth(2).unwrap().join("vanished")).unwrap();
+    node.restart_with(&[]);
+    let revision = node.direct_client().put("key", "value").await.unwrap().revision;
+    wait_for_backup_of(&kvd(), path_str(&target), revision).await;
+    assert_eq!(node.wait_for_status().await.note, None);
 }

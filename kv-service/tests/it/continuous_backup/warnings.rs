@@ -83,17 +83,33 @@ async fn an_empty_cluster_beside_an_earlier_backup_is_reported_but_a_restored_on
 
 #[tokio::test]
 #[ignore = "needs strace"]
-async fn a_node_starts_and_serves_while_its_backup_directory_hangs() {
+async fn a_backup_directory_that_hangs_stops_an_empty_node_but_no_member() {
     let strace = programs::require("strace");
     let (mut cluster, target) = cluster_with_dir_target(1, &[]);
     let hang = format!("-D -f -o /dev/null -P '{}' -e inject=%file:delay_enter=300s", target.display());
-    cluster.nodes[0].start_after(&format!("set -- '{}' {hang} \"$@\"", strace.display()));
-    cluster.client().put("key", "value").await.unwrap();
-    assert!(!target.exists(), "the directory did not hang");
-    // The node could not be reaped until strace's delay is over.
-    let status = fs::read_to_string(format!("/proc/{}/status", cluster.nodes[0].pid())).unwrap();
-    let tracer = status.lines().find_map(|line| line.strip_prefix("TracerPid:")).unwrap();
-    kill_process(Pid::from_raw(tracer.trim().parse().unwrap()).unwrap(), Signal::KILL).unwrap();
+    for is_member in [false, true] {
+        if is_member {
+            cluster.nodes[0].start();
+            cluster.leader().await;
+            cluster.nodes[0].kill();
+            _ = fs::remove_dir_all(&target);
+            _ = fs::remove_file(cluster.nodes[0].dir.join("backup-folder"));
+        }
+        let node = &mut cluster.nodes[0];
+        node.start_after(&format!("set -- '{}' {hang} \"$@\"", strace.display()));
+        if is_member {
+            node.direct_client().put("key", "value").await.unwrap();
+        } else {
+            node.wait_for_log("it has not responded yet").await;
+            assert_eq!(node.wait_for_status().await.cluster_id, None);
+        }
+        assert!(!target.exists(), "the directory did not hang");
+        // The node could not be reaped until strace's delay is over.
+        let status = fs::read_to_string(format!("/proc/{}/status", node.pid())).unwrap();
+        let tracer = status.lines().find_map(|line| line.strip_prefix("TracerPid:")).unwrap();
+        kill_process(Pid::from_raw(tracer.trim().parse().unwrap()).unwrap(), Signal::KILL).unwrap();
+        node.kill();
+    }
 }
 
 #[tokio::test]

@@ -416,7 +416,9 @@ async fn an_expiring_ca_is_reported_by_metrics_the_log_and_doctor() {
 #[tokio::test]
 async fn a_failing_backup_is_no_error_in_the_etcd_status() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    let cluster = Cluster::start_with(1, &[&format!("--backup-to={}/backups", file.path().display())]);
+    let mut cluster = Cluster::start_with(1, &[]);
+    cluster.leader_status().await;
+    cluster.nodes[0].restart_with(&[&format!("--backup-to={}/backups", file.path().display())]);
     cluster.leader_status().await;
     let node = &cluster.nodes[0];
     wait_for_note(node, "the backup to").await;

@@ -43,23 +43,6 @@ const MAX_DEPTH: usize = 2;
 pub(super) struct Directory {
     root: PathBuf,
     data_dir: Option<PathBuf>,
-    /// The file that records that the root has been a mount point.
-    mount_record: Option<PathBuf>,
-}
-
-pub(super) fn create_once(root: &Path, data_dir: &Path) -> io::Result<()> {
-    let (marker, path) = (data_dir.join(LAST_TARGET_FILE), root.as_os_str().as_bytes());
-    if is_mount_point(root).unwrap_or(false) {
-        _ = fs::write(data_dir.join(MOUNTED_TARGET_FILE), path);
-    }
-    if fs::read(&marker).is_ok_and(|known| known == path) {
-        return Ok(());
-    }
-    create_directory(root)
-        .map_err(|error| io::Error::new(error.kind(), format!("cannot create the directory: {error}")))?;
-    // Ignore errors, so that a full data disk does not stop the backup. The write is retried at the next startup.
-    _ = fs::write(marker, path);
-    Ok(())
 }
 
 fn is_mount_point(path: &Path) -> io::Result<bool> {
@@ -84,23 +67,24 @@ fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 
 impl Directory {
     pub(super) fn new(root: &Path, data_dir: Option<&Path>) -> Self {
-        let names_root =
-            |file: &PathBuf| fs::read(file).is_ok_and(|known| known == root.as_os_str().as_bytes());
-        let mount_record = data_dir.map(|dir| dir.join(MOUNTED_TARGET_FILE)).filter(names_root);
-        Self { root: root.to_owned(), data_dir: data_dir.map(Path::to_owned), mount_record }
+        Self { root: root.to_owned(), data_dir: data_dir.map(Path::to_owned) }
+    }
+
+    fn is_named_in(&self, record: &Path) -> bool {
+        fs::read(record).is_ok_and(|known| known == self.root.as_os_str().as_bytes())
     }
 
     /// Fails if the target has lost its mount. A backup in the bare mount point would be lost with the machine.
     fn check_mount(&self) -> io::Result<()> {
-        match &self.mount_record {
-            Some(record) if !is_mount_point(&self.root)? && record.exists() => {
-                Err(io::Error::other(format!(
-                    "its file system is no longer mounted (if that is intended, remove {})",
-                    record.display()
-                )))
-            }
-            _ => Ok(()),
+        let Some(data_dir) = &self.data_dir else { return Ok(()) };
+        let record = data_dir.join(MOUNTED_TARGET_FILE);
+        if self.is_named_in(&record) && !is_mount_point(&self.root)? {
+            return Err(io::Error::other(format!(
+                "its file system is no longer mounted (if that is intended, remove {})",
+                record.display()
+            )));
         }
+        Ok(())
     }
 
     fn walk(&self, directory: &str, after: &str, found: &mut Vec<(String, u64)>) -> io::Result<()> {
@@ -114,12 +98,16 @@ impl Directory {
             if key.as_str() <= after && !after.starts_with(&format!("{key}/")) {
                 continue;
             }
-            match if_present(fs::metadata(entry.path()))? {
-                Some(metadata) if metadata.is_file() => found.push((key, metadata.len())),
-                Some(metadata) if metadata.is_dir() && key.matches('/').count() < MAX_DEPTH => {
+            let may_hold_objects = key.matches('/').count() < MAX_DEPTH;
+            match if_present(fs::metadata(entry.path())) {
+                Ok(Some(metadata)) if metadata.is_file() => found.push((key, metadata.len())),
+                Ok(Some(metadata)) if metadata.is_dir() && may_hold_objects => {
                     self.walk(&key, after, found)?
                 }
-                _ => {}
+                Ok(_) => {}
+                Err(error) if may_hold_objects && !entry.file_type()?.is_file() => return Err(error),
+                // One bad file must not fail the whole listing. Whoever reads the object gets its error.
+                Err(_) => found.push((key, 0)),
             }
         }
         Ok(())
@@ -149,6 +137,37 @@ impl Directory {
 }
 
 impl Target for Directory {
+    /// A missing parent suggests a missing mount, and so does a dangling symlink, so neither counts as absent.
+    fn is_absent(&self) -> io::Result<bool> {
+        if if_present(fs::symlink_metadata(&self.root))?.is_some() {
+            return Ok(false);
+        }
+        let parent = folder_above(&self.root).unwrap_or(&self.root);
+        fs::metadata(parent).map(|_| true).map_err(|error| {
+            io::Error::new(error.kind(), format!("its parent directory {}: {error}", parent.display()))
+        })
+    }
+
+    /// Creates the directory, unless this node has used it before. If a previously used directory is missing, its disk
+    /// is probably unmounted, and recreating the directory would hide the problem.
+    fn prepare(&self) -> io::Result<()> {
+        let Some(data_dir) = &self.data_dir else { return Ok(()) };
+        let path = self.root.as_os_str().as_bytes();
+        let mount_record = data_dir.join(MOUNTED_TARGET_FILE);
+        if is_mount_point(&self.root).unwrap_or(false) && !self.is_named_in(&mount_record) {
+            _ = fs::write(mount_record, path);
+        }
+        let marker = data_dir.join(LAST_TARGET_FILE);
+        if self.is_named_in(&marker) {
+            return Ok(());
+        }
+        create_directory(&self.root)
+            .map_err(|error| io::Error::new(error.kind(), format!("cannot create the directory: {error}")))?;
+        // Ignore errors, so that a full data disk does not stop the backup. The write is retried at the next startup.
+        _ = fs::write(marker, path);
+        Ok(())
+    }
+
     fn list(&self, directory: &str, after: &str) -> io::Result<Vec<(String, u64)>> {
         self.check_mount()?;
         let mut found = Vec::new();
@@ -158,10 +177,13 @@ impl Target for Directory {
     }
 
     fn directories(&self, directory: &str) -> io::Result<BTreeSet<String>> {
+        self.check_mount()?;
         let mut found = BTreeSet::new();
         for entry in if_present(fs::read_dir(self.root.join(directory)))?.into_iter().flatten() {
             let entry = entry?;
-            if entry.path().is_dir() {
+            // An entry that cannot be examined may be a directory, so leave the error to whoever lists it.
+            let metadata = if_present(fs::metadata(entry.path()));
+            if metadata.map_or(true, |metadata| metadata.is_some_and(|metadata| metadata.is_dir())) {
                 found.extend(Path::new(directory).join(entry.file_name()).to_str().map(str::to_owned));
             }
         }

@@ -232,12 +232,13 @@ impl Target for Bucket {
 
     fn now_ms(&self) -> io::Result<Option<u64>> {
         self.http.take_date();
-        let listed = self.list("probe", "");
+        // A HEAD request costs a tenth of a listing.
+        let probed = self.exists("probe");
         // The response has an HTTP Date header even if the request was rejected for clock skew. The header is truncated
         // to whole seconds, so add 500 ms.
         match self.http.take_date() {
             Some(date) => Ok(Some(Time::from_system_time(date).0 + 500)),
-            None => listed.map(|_| None),
+            None => probed.map(|_| None),
         }
     }
 }

@@ -177,11 +177,11 @@ fn run_retention(fixture: &Fixture, node: &Node) -> Vec<Chain> {
     let target = &*fixture.target;
     let catalog = fixture.catalog();
     let our_chain = catalog.chain(&node.position.as_ref().unwrap().path).unwrap();
-    let diverged = divergence::find(target, &catalog, &our_chain).unwrap();
-    divergence::update_flags(target, &catalog, &diverged);
+    let unmatched = divergence::find(target, &mut IntegrityCache::default(), &catalog, &our_chain).unwrap();
+    divergence::update_flags(target, &catalog, &unmatched);
     retention::apply(target, &mut IntegrityCache::default(), &catalog, Some(&our_chain), Some(u64::MAX))
         .unwrap();
-    diverged
+    unmatched.diverged
 }
 
 #[test]
@@ -245,11 +245,11 @@ fn late_uploads_of_the_same_log_do_not_count_as_divergence() {
     let diverged = |new: &Node| {
         let (target, catalog) = (&*fixture.target, fixture.catalog());
         let our_chain = catalog.chain(&new.position.as_ref().unwrap().path).unwrap();
-        let found = divergence::find(target, &catalog, &our_chain).unwrap();
-        assert_eq!(found.len(), 1);
+        let found = divergence::find(target, &mut IntegrityCache::default(), &catalog, &our_chain).unwrap();
+        assert_eq!(found.diverged.len(), 1);
         let writer =
             Writer { target, journal: &new.journal, clock: new.journal.clock(), random: &rand::random };
-        divergence::without_predecessors(writer, our_chain.end().index, found).unwrap().len()
+        divergence::without_predecessors(writer, our_chain.end().index, found).unwrap().diverged.len()
     };
     old.ship(&fixture);
     assert_eq!(diverged(&new), 0);
@@ -293,7 +293,10 @@ fn entries_without_timestamps_diverge_only_after_a_mark() {
 
         let catalog = fixture.catalog();
         let our_chain = catalog.chain(&new.position.as_ref().unwrap().path).unwrap();
-        let diverged = divergence::find(&*fixture.target, &catalog, &our_chain).unwrap();
+        let diverged =
+            divergence::find(&*fixture.target, &mut IntegrityCache::default(), &catalog, &our_chain)
+                .unwrap()
+                .diverged;
         assert_eq!(diverged.len(), usize::from(has_mark), "{has_late_entry}");
         // With a mark, the new leader could be a clone of an idle cluster, so the restore must not pick it.
         let newest = fixture.restore_latest().map(|backup| backup.store.stats().revision).ok();

@@ -95,6 +95,19 @@ fn entries_of_version_7_have_a_format_that_older_releases_refuse() {
 }
 
 #[test]
+fn an_oversized_batch_keeps_the_format_of_its_cluster_version() {
+    let fixture = Fixture::new();
+    let mut node = Node::leader(&fixture, 7);
+    node.journal.allow(u64::MAX);
+    node.put(34, &vec![0; 1_000_000]);
+    node.ship(&fixture);
+    let formats: Vec<_> =
+        fixture.entries().iter().map(|object| fs::read(fixture.path(object)).unwrap()[7]).collect();
+    assert_eq!(formats, [4, 4, 4]);
+    assert_eq!(fixture.restore_latest().unwrap().store.checkpoint(), node.store.checkpoint());
+}
+
+#[test]
 fn the_replay_limit_counts_uncompressed_bytes_across_leaders() {
     let bytes_left = |is_upgraded| {
         let fixture = Fixture::new();

@@ -18,7 +18,8 @@ fn open(fixture: &Fixture, ahead_ms: u64) -> ContinuousBackup {
 fn divergence_warning(fixture: &Fixture, leader: &Node) -> Option<String> {
     let catalog = fixture.catalog();
     let our_chain = catalog.chain(&leader.position.as_ref().unwrap().path).unwrap();
-    divergence::describe(&divergence::find(&*fixture.target, &catalog, &our_chain).unwrap(), &our_chain)
+    let unmatched = divergence::find(&*fixture.target, &mut IntegrityCache::default(), &catalog, &our_chain);
+    divergence::describe(&unmatched.unwrap().diverged, &our_chain)
 }
 
 #[test]

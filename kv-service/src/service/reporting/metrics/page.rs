@@ -185,7 +185,7 @@ impl Page {
         to.gauge("kv_backup_enabled", "1 if a continuous backup target is configured", backup.is_some())?;
         let help = "1 if the backup target is unusable, or the backup is more than 30 s behind";
         to.gauge("kv_backup_failing", help, backup.is_some_and(|backup| backup.problem.is_some()))?;
-        let help = "1 if the backup target has a corrupt object, another cluster's data, clock skew or undeleted objects";
+        let help = "1 if the backup target has lost or damaged objects, another cluster's data, clock skew or undeleted objects";
         to.gauge("kv_backup_warning", help, backup.is_some_and(|backup| backup.warning.is_some()))?;
         let help = "Age of the oldest write that may not be backed up yet, as seen by this node";
         to.gauge("kv_backup_lag_seconds", help, backup.map_or(Duration::ZERO, |backup| backup.lag))
