@@ -8,6 +8,7 @@ mod limits;
 mod lookup;
 mod readable;
 mod restore;
+mod revived;
 mod shared;
 #[cfg(test)]
 mod tests;

@@ -20,7 +20,7 @@ pub(crate) struct Summary {
 
 #[derive(Debug)]
 pub(crate) struct Loaded {
-    /// Empty if loaded with [`Keep::Summary`].
+    /// Has only the users and roles if loaded with [`Keep::Summary`].
     pub(crate) store: Store,
     pub(crate) summary: Summary,
 }
@@ -59,7 +59,11 @@ impl Loaded {
         match loading.keep {
             Keep::Everything => {}
             Keep::NewestRevision => store.compact_to_newest(),
-            Keep::Summary => store = Store::new(),
+            Keep::Summary => {
+                let access = store.access().clone();
+                store = Store::new();
+                store.state.set_access(access);
+            }
         }
         Self { store, summary }
     }

@@ -11,7 +11,7 @@
 //!   compares the [`tail`] of the target with the node's log, and updates [`health`]. [`earlier_cluster`] notices that the nodes
 //!   have lost their data, and [`vanished`] that the target has.
 //! * Restore: [`source`] lists a target, [`selection`] chooses the chain, [`timeline`] maps a time to a log index, and
-//!   [`replay`] rebuilds the store. [`undo`] compares two restore points,
+//!   [`replay`] rebuilds the store. [`revived`] names the logins that return. [`undo`] compares two restore points,
 //!   [`audit`] tells who changed a key, and [`report`] lists what can be restored.
 //!
 //! Invariant (chain): a chain's entries are written contiguously, so a gap means that an object is missing. A leader
@@ -42,6 +42,7 @@ mod names;
 mod replay;
 mod report;
 mod retention;
+mod revived;
 mod scrub;
 mod selection;
 mod shared;

@@ -13,6 +13,7 @@ use super::catalog::{Catalog, Chain};
 use super::names::{Directory, Object, is_cluster_id};
 use super::replay::{Goal, Problem, ProblemKind, Reader, Replayed};
 use super::report::{self, Findings, Listing};
+use super::revived;
 use super::selection::{self, MAX_UPLOAD_GAP_MS, RestorePoint};
 use super::target::{Location, Target};
 use super::timeline::{Cut, TimeLookupError, Timeline};
@@ -291,6 +292,16 @@ impl ContinuousBackup {
         }
         let cluster = source.cluster_of(chain);
         progress(&format!("reached {} of the cluster {cluster}", display_restore_point(moment)));
+        if source
+            .chains
+            .iter()
+            .any(|other| selection::is_in_lineage(chain, other) && other.end().index > moment.index)
+        {
+            progress("checking for later changes to users and roles");
+            warnings.extend(
+                self.with_reader(progress, |reader| revived::warnings(reader, &source.chains, chain, &store)),
+            );
+        }
         let is_other = |other: &&Chain| !selection::is_in_lineage(chain, other);
         let others: Vec<_> = source.chains.iter().filter(is_other).collect();
         if !others.is_empty() {

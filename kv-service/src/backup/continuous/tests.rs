@@ -4,6 +4,7 @@ mod chains;
 mod compression;
 mod damage;
 mod false_alarms;
+mod revived;
 mod times;
 
 use std::os::unix::fs::PermissionsExt;

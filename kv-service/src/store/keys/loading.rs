@@ -18,7 +18,7 @@ pub(crate) enum Keep {
     Everything,
     /// The store as it would be after a compaction at its newest revision.
     NewestRevision,
-    /// Only statistics. During the load, each value is replaced by a digest.
+    /// Only statistics, users and roles. During the load, each value is replaced by a digest.
     Summary,
 }
 
