@@ -25,5 +25,6 @@ pub use transport::{
 #[doc(hidden)]
 pub mod internal {
     pub use crate::tls::expiries::expiries_in;
-    pub use crate::tls::pem::{is_inline_pem, read_pem};
+    pub use crate::tls::pem::{is_inline_pem, is_missing_pem, read_pem};
+    pub use crate::tls::small_file::{read_small_file, shown_path};
 }

@@ -31,6 +31,7 @@ mod risks;
 mod rules;
 mod search;
 mod signatures;
+pub(crate) mod small_file;
 mod source_address;
 mod trust_store;
 mod verifier;

@@ -52,7 +52,7 @@ pub enum TlsError {
     /// The file cannot be read.
     #[error("{}: cannot read the {expected}: {reason}", path.display())]
     File {
-        /// The file.
+        /// The file. A part that does not exist may be a misplaced secret, so `…` replaces it.
         path: PathBuf,
         /// What the file must contain.
         expected: &'static str,

@@ -14,7 +14,7 @@ use x509_cert::der::DateTime;
 
 use super::cert_error::CertError;
 use super::options::Source;
-use super::pem::{name, normalize, read};
+use super::pem::{normalize, read, unchecked_name};
 use super::trust_store::TrustStore;
 use super::x509::{Certificate, revocation_list};
 use super::{Identity, TlsError, signatures};
@@ -40,7 +40,12 @@ pub(super) struct File {
 impl File {
     pub(super) fn read(source: &Path) -> Self {
         let contents = read(source).map_err(|error| error.to_string());
-        Self { source: source.to_owned(), path: name(source).to_owned(), contents }
+        Self { source: source.to_owned(), path: unchecked_name(source), contents }
+    }
+
+    /// Keeps the name, which is no secret even if the file has vanished.
+    pub(super) fn read_again(&self) -> Self {
+        Self { path: self.path.clone(), ..Self::read(&self.source) }
     }
 
     fn text(&self, expected: &'static str) -> Result<String, TlsError> {

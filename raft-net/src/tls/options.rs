@@ -105,7 +105,7 @@ impl Identity {
 /// Omits the key.
 impl fmt::Debug for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let files = self.files().map(|files| files.map(|file| super::pem::name(file)));
+        let files = self.files().map(|files| files.map(|file| super::pem::unchecked_name(file)));
         f.debug_struct("Identity").field("files", &files).finish_non_exhaustive()
     }
 }

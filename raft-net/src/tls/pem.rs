@@ -3,8 +3,10 @@
 //! The rustls parser skips lines that it does not recognise, and so can silently drop a certificate from a bundle. This
 //! module cleans up the text first, and rejects a file with a malformed section.
 
-use std::path::Path;
-use std::{fs, io};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::small_file::{read_small_file, shown_path};
 
 const BEGIN: &str = "-----BEGIN ";
 const END: &str = "-----END ";
@@ -28,13 +30,24 @@ pub fn is_inline_pem(path: &Path) -> bool {
     path.to_str().is_some_and(|text| [BEGIN, END].iter().any(|marker| text.contains(marker)))
 }
 
-pub(super) fn read(path: &Path) -> io::Result<Vec<u8>> {
-    if is_inline_pem(path) { Ok(path.as_os_str().as_encoded_bytes().to_vec()) } else { fs::read(path) }
+/// Whether `path` is neither PEM text nor a file that this process can see.
+#[must_use]
+pub fn is_missing_pem(path: &Path) -> bool {
+    !is_inline_pem(path) && shown_path(path) != path
 }
 
-/// The name of `path` in messages, which must not show inline text, because it may be a private key.
+pub(super) fn read(path: &Path) -> io::Result<Vec<u8>> {
+    if is_inline_pem(path) { Ok(path.as_os_str().as_encoded_bytes().to_vec()) } else { read_small_file(path) }
+}
+
+/// The name of a loaded file in messages, which must not show inline text, because it may be a private key.
 pub(super) fn name(path: &Path) -> &Path {
     if is_inline_pem(path) { Path::new("the inline PEM text") } else { path }
+}
+
+/// Like [`name`], for a path that may not be a file at all.
+pub(super) fn unchecked_name(path: &Path) -> PathBuf {
+    if is_inline_pem(path) { name(path).to_owned() } else { shown_path(path) }
 }
 
 pub(super) fn normalize(file: &[u8]) -> Result<String, String> {

@@ -52,7 +52,7 @@ impl<T> Watched<T> {
         {
             return;
         }
-        let files: Vec<_> = self.files.iter().map(|file| File::read(&file.source)).collect();
+        let files: Vec<_> = self.files.iter().map(File::read_again).collect();
         let has_changed = files != self.files;
         if !has_changed && !self.is_due && self.failure.is_none() {
             return;
