@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::fs::{self, File};
-use std::io::{self, BufWriter, Write};
+use std::io::{self, BufWriter, IsTerminal, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
@@ -49,7 +49,8 @@ impl Backup {
     }
 }
 
-/// Writes `backup` to `path`, atomically replacing any existing file. Returns a report for the operator.
+/// Writes `backup` to `path`, atomically replacing any existing file, or to standard output if `path` is `-`. Returns a
+/// report for the operator.
 ///
 /// # Errors
 /// Returns a [`BackupError`] if the backup cannot be converted or written. A partly written file never replaces `path`.
@@ -59,14 +60,14 @@ pub fn convert(
     conversion: &Conversion,
 ) -> Result<impl fmt::Display + use<>, BackupError> {
     let output_error = |source| BackupError::Output { path: path.to_owned(), source };
-    let directory = checked_directory(backup.path(), path)?;
+    let output = Output::check(backup.path(), path)?;
     let too_large = |source| BackupError::Read { path: backup.path().to_owned(), source };
     let contents = match conversion {
         Conversion::ToKvd => Contents::measure(backup.store.freeze()).map_err(output_error)?,
         Conversion::ToEtcd { root_password } => etcd_contents(backup, root_password.as_ref(), path)?,
     };
-    Allowance::reserve_files(directory, contents.length()).map_err(too_large)?;
-    write_file(path, directory, |out| format::write(&contents, out))?;
+    output.reserve(contents.length()).map_err(too_large)?;
+    output.write(|out| format::write(&contents, out))?;
     let (name, length) = (printable(&path.to_string_lossy()).into_owned(), contents.length());
     Ok(match conversion {
         Conversion::ToKvd => format!("{name}: written as a kvd backup, with {length} bytes"),
@@ -91,13 +92,59 @@ pub(crate) fn etcd_contents(
         .map_err(|source| BackupError::Output { path: path.to_owned(), source })
 }
 
-/// Checks the path of an output file, and returns its directory.
-pub(crate) fn checked_directory<'a>(source: &Path, path: &'a Path) -> Result<&'a Path, BackupError> {
-    let output_error = |source| BackupError::Output { path: path.to_owned(), source };
-    let directory =
-        path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    check_path(source, path, &directory.canonicalize().map_err(output_error)?)?;
-    Ok(directory)
+/// The destination that an output argument names.
+pub(crate) enum Output<'a> {
+    Stdout,
+    File { path: &'a Path, directory: &'a Path },
+}
+
+impl<'a> Output<'a> {
+    const STDOUT: &'static str = "-";
+
+    pub(crate) fn is_stdout(path: &Path) -> bool {
+        path.as_os_str() == Self::STDOUT
+    }
+
+    /// Where to print the report, so that it does not mix with the data written to `path`.
+    pub(crate) fn report_stream(path: &Path) -> Box<dyn Write> {
+        if Self::is_stdout(path) { Box::new(io::stderr()) } else { Box::new(io::stdout()) }
+    }
+
+    pub(crate) fn check(source: &Path, path: &'a Path) -> Result<Self, BackupError> {
+        if Self::is_stdout(path) {
+            if io::stdout().is_terminal() {
+                let reason =
+                    "the output is binary, but standard output is a terminal: redirect it, or name a file";
+                return Err(BackupError::Options { reason: reason.to_owned() });
+            }
+            return Ok(Self::Stdout);
+        }
+        let output_error = |source| BackupError::Output { path: path.to_owned(), source };
+        let directory =
+            path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        check_path(source, path, &directory.canonicalize().map_err(output_error)?)?;
+        Ok(Self::File { path, directory })
+    }
+
+    /// Fails if the file would not fit in a directory that is held in memory.
+    pub(crate) fn reserve(&self, bytes: u64) -> io::Result<()> {
+        match self {
+            Self::Stdout => Ok(()),
+            Self::File { directory, .. } => Allowance::reserve_files(directory, bytes),
+        }
+    }
+
+    /// `write` must flush.
+    pub(crate) fn write(
+        &self,
+        write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> Result<(), BackupError> {
+        match self {
+            Self::Stdout => write(&mut BufWriter::with_capacity(BUFFER_BYTES, io::stdout().lock()))
+                .map_err(|source| BackupError::Output { path: Self::STDOUT.into(), source }),
+            Self::File { path, directory } => write_file(path, directory, write),
+        }
+    }
 }
 
 /// Rejects an output path that is inside the source. Also rejects a pipe, device or symlink, because the final rename
@@ -146,7 +193,7 @@ fn root_password_hash(
 }
 
 /// Atomically creates or replaces a private file. `write` must flush.
-pub(crate) fn write_file(
+fn write_file(
     path: &Path,
     directory: &Path,
     write: impl FnOnce(&mut dyn Write) -> io::Result<()>,

@@ -11,7 +11,7 @@ use kv_client::command::ROOT;
 use kv_client::internal::authority::{Authority, CA_NAME, Issued, forever};
 use kv_client::internal::escape::{printable, shell_word};
 use kv_client::internal::input::text::decode;
-use raft_net::internal::read_pem;
+use raft_net::internal::{read_pem, read_small_file};
 use serde::Deserialize;
 use tempfile::NamedTempFile;
 use toml::{Spanned, Value};
@@ -85,7 +85,7 @@ impl CaSettings {
 pub(super) fn rotate_ca(args: &RotateCaArgs) -> Outcome {
     let path = args.old.join(CONFIG);
     let in_file = || path.display().to_string();
-    let config = decode(&fs::read(&path).with_context(in_file)?).with_context(in_file)?;
+    let config = decode(&read_small_file(&path).with_context(in_file)?).with_context(in_file)?;
     // The parser's error would quote the file.
     let settings: CaSettings = toml::from_str(&config).ok().with_context(|| {
         format!("{} needs tls-ca and tls-ca-key: check it with kvd config --config", path.display())

@@ -8,6 +8,7 @@ use kv_client::internal::escape::printable;
 use kv_client::internal::input::password;
 
 use super::{Outcome, progress, warn};
+use crate::backup::convert::Output;
 use crate::config::{RollbackConfig, RollbackStep};
 use crate::rollback;
 
@@ -19,8 +20,12 @@ pub(super) fn execute(step: &RollbackStep, settings: &RollbackConfig) -> Outcome
         RollbackStep::Export(file) => rollback::export(settings, file, prompt_root_password)?,
         RollbackStep::Install(files) => rollback::install(settings, files)?,
     };
+    let mut out = match step {
+        RollbackStep::Export(file) => Output::report_stream(file),
+        RollbackStep::Install(_) => Box::new(io::stdout()),
+    };
     for line in report {
-        writeln!(io::stdout(), "{}", printable(&line))?;
+        writeln!(out, "{}", printable(&line))?;
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -96,7 +96,8 @@ fn convert(source: &BackupSource, args: &ConvertArgs) -> Outcome {
         None if source.verify_hash => Backup::read(&source.path)?,
         None => Backup::read_without_hash(&source.path)?,
     };
-    writeln!(io::stdout(), "{backup}")?;
+    let mut report = backup::convert::Output::report_stream(&args.output);
+    writeln!(report, "{backup}")?;
     let conversion = match args.to {
         BackupFormat::Etcd if backup.needs_root_password() => {
             writeln!(
@@ -110,7 +111,7 @@ fn convert(source: &BackupSource, args: &ConvertArgs) -> Outcome {
         BackupFormat::Kvd => Conversion::ToKvd,
     };
     let converted = backup::convert(&backup, &args.output, &conversion)?;
-    writeln!(io::stdout(), "\n{converted}")?;
+    writeln!(report, "\n{converted}")?;
     Ok(ExitCode::SUCCESS)
 }
 

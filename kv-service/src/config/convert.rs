@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum};
 #[command(about = None, long_about = None)]
 #[non_exhaustive]
 pub(crate) struct ConvertArgs {
-    /// Output file, which is created or replaced only once the conversion is complete
+    /// Output file, or - for standard output. The file is created or replaced only once the conversion is complete
     pub output: PathBuf,
     /// Output format
     #[arg(long, value_enum, value_name = "FORMAT")]

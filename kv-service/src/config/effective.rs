@@ -39,6 +39,11 @@ fn render_setting(setting: &Arg, sources: &Sources, settings: &Settings, config:
         if values.iter().any(|value| is_inline_key(name, value)) {
             return with_origin(format!("# {name} is set, but not shown"), &sources.origin(setting));
         }
+        if let Some(shown) = values::missing_file(innermost(&sources.matches), setting) {
+            // The line stays active, so that a config file made from this output fails instead of going without TLS.
+            let origin = format!("{}; no such file", sources.origin(setting));
+            return with_origin(format!("{name} = {}", toml(vec![shown])), &origin);
+        }
         with_origin(format!("{name} = {}", toml(values)), &sources.origin(setting))
     } else if let Some(values) = config.and_then(|config| derived_values(name, config)) {
         with_origin(format!("# {name} = {}", toml(values)), "derived from other settings")

@@ -10,16 +10,16 @@
 use std::any::TypeId;
 use std::error::Error;
 use std::fmt;
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use clap::error::ContextKind;
 use clap::{Arg, ArgAction};
 use kv_client::internal::input::text::decode;
+use raft_net::internal::{read_small_file, shown_path};
 use toml::de::{DeTable, DeValue};
 
-use super::values::lenient;
+use super::values::{lenient, names_file};
 use super::{ByteSize, Settings};
 
 #[derive(Debug)]
@@ -188,8 +188,8 @@ impl Kind {
 
 impl ConfigFile {
     pub(super) fn read(path: &Path) -> Result<Self, FileError> {
-        let read = fs::read(path).and_then(|file| Ok(decode(&file)?));
-        let text = read.map_err(|source| FileError::Read { path: path.to_owned(), source })?;
+        let read = read_small_file(path).and_then(|file| Ok(decode(&file)?));
+        let text = read.map_err(|source| FileError::Read { path: shown_path(path), source })?;
         Self::parse(path, &text)
     }
 
@@ -259,9 +259,14 @@ impl Entry {
         };
         if kind != Kind::Boolean {
             let found = values.join(",");
+            let shown = if names_file(flag) {
+                shown_path(found.as_ref()).display().to_string()
+            } else {
+                found.clone()
+            };
             let parser = clap::Command::new("kvd").no_binary_name(true).arg(flag);
             if let Err(error) = parser.try_get_matches_from([format!("--{name}={found}")]) {
-                return Err(FileError::Value { place, name, found, reason: reason(&error) });
+                return Err(FileError::Value { place, name, found: shown, reason: reason(&error) });
             }
         }
         Ok(Self { location: place, name, values })

@@ -65,7 +65,7 @@ pub(crate) fn write_to(outputs: &[String], rotation: Option<Rotation>) -> Vec<St
     for output in outputs.iter().map(String::as_str).filter(|output| !output.is_empty()) {
         match output {
             "stderr" => drop(writers.insert(output, Box::new(stderr()))),
-            "stdout" => drop(writers.insert(output, Box::new(io::stdout()))),
+            "stdout" | "-" => drop(writers.insert("stdout", Box::new(io::stdout()))),
             path => match LogFile::open(path.into(), rotation) {
                 Ok(file) => drop(writers.insert(path, Box::new(file))),
                 Err(error) => {

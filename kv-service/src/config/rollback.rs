@@ -16,7 +16,7 @@ pub(crate) enum RollbackCommand {
     /// it from standard input when there is no terminal.
     #[command(override_usage = "kvd rollback export <FILE> [ETCD FLAGS]")]
     Export {
-        /// Output file, followed by etcd's flags, such as --data-dir and --wal-dir
+        /// Output file or - for standard output, followed by etcd's flags, such as --data-dir and --wal-dir
         #[arg(value_name = "FILE", required = true, allow_hyphen_values = true)]
         words: Vec<OsString>,
     },
@@ -51,7 +51,10 @@ pub(crate) struct RollbackConfig {
 impl RollbackCommand {
     pub(crate) fn resolve(&self) -> Result<(RollbackStep, RollbackConfig), clap::Error> {
         let (Self::Export { words } | Self::Install { words }) = self;
-        let count = words.iter().take_while(|word| !word.as_encoded_bytes().starts_with(b"-")).count();
+        let count = words
+            .iter()
+            .take_while(|word| *word == "-" || !word.as_encoded_bytes().starts_with(b"-"))
+            .count();
         let (files, flags) = words.split_at(count);
         let step = match (self, files) {
             (_, []) => {

@@ -16,7 +16,7 @@ use super::etcd::{self, Translation};
 use super::file::ConfigFile;
 use super::metadata::TUNING;
 use super::node_args::Purpose;
-use super::{Cli, Command, SnapshotCommand, plausibility, usage_error, values};
+use super::{Cli, Command, Settings, SnapshotCommand, plausibility, usage_error, values};
 
 const PREFLIGHT: &str = "--preflight";
 
@@ -158,6 +158,19 @@ impl Sources {
         let is_native = |name: &str| self.translated_from(name).is_none();
         let mut warnings = plausibility::warnings(innermost(&self.matches), is_native);
         warnings.extend(self.etcd.iter().flat_map(|etcd| etcd.warnings.clone()));
+        // The error for a missing file does not show its name, so name its setting. `kvd config` marks the line instead.
+        if self.matches.subcommand_name() == Some("run") {
+            let definitions = Settings::definitions();
+            warnings.extend(definitions.get_arguments().filter_map(|setting| {
+                let shown = values::missing_file(innermost(&self.matches), setting)?;
+                Some(format!(
+                    "{} ({}) names no file: {}",
+                    setting.get_long()?,
+                    self.origin(setting),
+                    printable(&shown)
+                ))
+            }));
+        }
         warnings
     }
 

@@ -7,6 +7,7 @@ use std::str::FromStr;
 use clap::builder::EnumValueParser;
 use clap::{Arg, ArgMatches, Command, value_parser};
 use kv_client::internal::input::arguments::{self, items, trimmed, without_return};
+use raft_net::internal::{is_missing_pem, shown_path};
 use raft_net::tls::TlsVersion;
 
 use super::{Address, AddressError, ByteSize, LogFormat, Url, UrlError};
@@ -53,6 +54,17 @@ fn parse_address_item(text: &str) -> Result<Address, AddressError> {
 
 fn parse_url_item(text: &str) -> Result<Url, UrlError> {
     if text.is_empty() { Ok(Url::new(Address::BLANK, false)) } else { text.parse() }
+}
+
+/// Whether a setting is the path of a certificate, a key or a CRL.
+pub(super) fn names_file(setting: &Arg) -> bool {
+    setting.get_value_names().is_some_and(|names| names == ["FILE"])
+}
+
+/// If such a setting names no file, returns the part of its value that may be shown.
+pub(super) fn missing_file(settings: &ArgMatches, setting: &Arg) -> Option<String> {
+    let path = settings.try_get_one::<PathBuf>(setting.get_id().as_str()).ok()??;
+    (names_file(setting) && is_missing_pem(path)).then(|| shown_path(path).display().to_string())
 }
 
 /// Returns a setting's normalised values, or `None` if it is unset.

@@ -23,7 +23,6 @@ use crate::INITIAL_CLUSTER_VERSION;
 use crate::backup::etcd::directory::EtcdDirectory;
 use crate::backup::{Backup, convert};
 use crate::config::RollbackConfig;
-use crate::memory::Allowance;
 use directories::Directories;
 use file::{Export, Header, SnapshotInfo};
 use plan::{Action, Target};
@@ -38,8 +37,9 @@ pub(crate) fn export(
     let directories = Directories::lock(settings)?;
     let (local_member, data) = local::examine(&directories, settings)?;
     let data = data.or_else(|| local::replaced_data(&directories, &local_member, settings));
-    let parent = convert::checked_directory(&directories.data, path)?;
+    let output = convert::Output::check(&directories.data, path)?;
     if let Some(receipt) = &local_member.receipt
+        && !convert::Output::is_stdout(path)
         && let Ok(earlier) = Export::open(path)
         && earlier.header.position.kvd.is_some_and(|log| receipt.has_replaced(&log))
     {
@@ -57,7 +57,7 @@ pub(crate) fn export(
         let backup = &data.backup;
         let password = backup.needs_root_password().then(prompt_root_password).transpose()?;
         let converted = convert::etcd_contents(backup, password.as_ref(), path)?;
-        Allowance::reserve_files(parent, converted.length())?;
+        output.reserve(converted.length())?;
         header.snapshot = Some(SnapshotInfo {
             bytes: converted.length(),
             revision: backup.store().stats().revision,
@@ -66,7 +66,7 @@ pub(crate) fn export(
         });
         contents = Some(converted);
     }
-    convert::write_file(path, parent, |out| file::write(&header, contents.as_ref(), out))?;
+    output.write(|out| file::write(&header, contents.as_ref(), out))?;
     let mut lines = vec![
         format!("{}: exported {}", path.display(), header.position),
         "Keep the member stopped. Copy the exports to every member, and run kvd rollback install there."

@@ -90,7 +90,7 @@ fn invalid_settings_are_reported_with_file_and_line() {
     assert!(text.contains("error: ") && text.contains("election_timeout"), "{text}");
     let (code, text) = config(&dir.path().join("missing.toml"), &[], &[]);
     assert_eq!(code, Some(2), "{text}");
-    assert!(text.contains("missing.toml: cannot read the config file"), "{text}");
+    assert!(text.contains("…: cannot read the config file"), "{text}");
 }
 
 #[tokio::test]
@@ -163,4 +163,32 @@ fn an_unset_setting_shows_its_default_in_a_line_that_can_be_uncommented() {
     fs::write(&file, defaults.join("\n")).unwrap();
     let (code, text) = config(file.path(), &[], &[]);
     assert_eq!(code, Some(0), "{text}");
+}
+
+#[test]
+fn a_secret_in_the_place_of_a_path_is_not_printed() {
+    let dir = tempfile::tempdir().unwrap();
+    let tls = ["KV_TLS_CA", "KV_TLS_CA_KEY", "KV_TLS_CERT", "KV_TLS_KEY"];
+    for (arguments, variables) in [
+        (&["config"][..], &tls[..]),
+        (&["run", "--help"], &tls),
+        (&["config"], &["KV_CONFIG"]),
+        (&["config", "etcd"], &["ETCD_CONFIG_FILE"]),
+        (&["config", "etcd"], &["ETCD_CERT_FILE", "ETCD_KEY_FILE", "ETCD_TRUSTED_CA_FILE"]),
+    ] {
+        let mut command = kvd();
+        command.current_dir(&dir).args(arguments).envs(variables.iter().map(|name| (name, "hunter2")));
+        let (_, text) = output(command);
+        assert!(!text.is_empty() && !text.contains("hunter2"), "{text}");
+    }
+    let mut run = kvd();
+    run.current_dir(&dir).args(["run", "--dir=data", "--client=127.0.0.1:0", "--peer=127.0.0.1:0"]);
+    run.envs(tls.map(|name| (name, "hunter2")));
+    let (_, text) = output(run);
+    assert!(
+        text.contains("(environment variable KV_TLS_CA_KEY) names no file") && !text.contains("hunter2"),
+        "{text}"
+    );
+    let (code, text) = config(Path::new("/dev/zero"), &[], &[]);
+    assert!(code == Some(2) && text.contains("limit of 16 MiB"), "{text}");
 }

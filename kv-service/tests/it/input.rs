@@ -112,6 +112,10 @@ fn each_boolean_variable_takes_the_usual_words() {
 fn a_tilde_means_the_home_directory_unless_the_path_exists() {
     let home = tempfile::tempdir().unwrap();
     fs::write(home.path().join("kvd.toml"), "dir = \"~/data\"").unwrap();
+    for file in ["ca", "c", "k"] {
+        // `kvd config` shows only names that exist, and accepts files that it cannot read.
+        std::os::unix::fs::symlink("elsewhere", home.path().join(file)).unwrap();
+    }
     let mut command = config(home.path());
     command.env("KV_CONFIG", "~/kvd.toml").env("KV_TLS_CA", "~/ca").args(["--tls-cert=~/c", "--tls-key=~/k"]);
     let (text, _) = run(&mut command, b"", 0);

@@ -67,8 +67,10 @@ impl FlagValues {
             };
             let Some(flag) = table::find(if name == "h" { "help" } else { name }) else {
                 let is_switch = is_kvd_switch(name);
+                // PEM text starts with hyphens too, and may be a private key.
+                let word = name.split(char::is_whitespace).next().unwrap_or_default();
                 let is_switch =
-                    is_switch.ok_or_else(|| format!("etcd has no flag --{name}: --help lists all flags"))?;
+                    is_switch.ok_or_else(|| format!("etcd has no flag --{word}: --help lists all flags"))?;
                 parsed.kvd_flags.insert(name.to_owned(), text(is_switch)?.to_owned());
                 continue;
             };
@@ -182,5 +184,5 @@ pub(super) fn is_kvd_switch(name: &str) -> Option<bool> {
 }
 
 fn require_utf8<'a>(origin: &str, text: &'a OsStr) -> Result<&'a str, String> {
-    text.to_str().ok_or_else(|| format!("{origin} is {} (expected UTF-8)", text.display()))
+    text.to_str().ok_or_else(|| format!("{origin} is not valid text (expected UTF-8)"))
 }

@@ -241,7 +241,7 @@ fn initial_flags_apply_only_to_an_empty_directory() {
 }
 
 const FILE: &str = "
-shared: &shared {cert-file: c, key-file: k, trusted-ca-file: ca}
+shared: &shared {cert-file: /dev/null, key-file: k, trusted-ca-file: /dev}
 data-dir:
 Name: 'm1' # a comment
 listen-client-urls: https://127.0.0.1:1
@@ -255,7 +255,7 @@ client-transport-security:
   client-cert-auth: yes
   allowed-cn: []
 peer-transport-security:
-  cert-file: own
+  cert-file: /dev/zero
   <<: *shared
   allowed-cn:
     - a
@@ -279,10 +279,11 @@ fn a_file_replaces_all_flags_and_variables() {
                 "max-txn-ops = 128",
                 "quota = 8589934592",
                 "watch-progress-interval = 5s",
-                "client-cert = c",
+                "client-cert = /dev/null",
+                "client-key = … #",
                 "client-cert-users = true",
-                "peer-cert = own",
-                "peer-ca = ca",
+                "peer-cert = /dev/zero",
+                "peer-ca = /dev #",
                 "peer-any-address = false",
                 "peer-allowed-cn = [a, b]",
                 "shared: etcd has no such setting",

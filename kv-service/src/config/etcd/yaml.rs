@@ -3,10 +3,10 @@
 mod tree;
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::Path;
 
 use kv_client::internal::input::text::decode;
+use raft_net::internal::{read_small_file, shown_path};
 
 use self::tree::Value;
 use super::flag_values::FlagValues;
@@ -18,8 +18,8 @@ const PEER_TLS_SECTION: &str = "peer-transport-security";
 const SECTIONS: [&str; 4] = [CLIENT_TLS_SECTION, PEER_TLS_SECTION, "socket-options", "discovery-config"];
 
 pub(super) fn read(path: &Path) -> Result<FlagValues, String> {
-    let file = path.display().to_string();
-    let text = fs::read(path).and_then(|bytes| Ok(decode(&bytes)?));
+    let file = shown_path(path).display().to_string();
+    let text = read_small_file(path).and_then(|bytes| Ok(decode(&bytes)?));
     let text =
         text.map_err(|error| format!("{file}: cannot read the config file: {error}; check --config-file"))?;
     parse(&file, &text)

@@ -129,13 +129,15 @@ impl Api {
         if !access.is_enabled() {
             return Ok(self);
         }
-        if let Some(credentials) = headers.get(AUTHORIZATION).and_then(parse_basic_auth) {
-            match self.service.log_in(&credentials, self.client.source).await {
-                Ok(user) => return Ok(self.for_user(user)),
-                Err(Refusal::Access(_)) => {}
-                Err(_busy_or_no_leader) => {
-                    let reason = "the node cannot check the password now: retry\n";
-                    return Err(text(StatusCode::SERVICE_UNAVAILABLE, reason));
+        if let Some(login) = headers.get(AUTHORIZATION).and_then(decode_basic_auth) {
+            for credentials in readings(&login, &access) {
+                match self.service.log_in(&credentials, self.client.source).await {
+                    Ok(user) => return Ok(self.for_user(user)),
+                    Err(Refusal::Access(_)) => {}
+                    Err(_busy_or_no_leader) => {
+                        let reason = "the node cannot check the password now: retry\n";
+                        return Err(text(StatusCode::SERVICE_UNAVAILABLE, reason));
+                    }
                 }
             }
         } else if let Some((user, _)) = self.certificate_user().and_then(|name| access.find(name)) {
@@ -219,9 +221,22 @@ impl Api {
 }
 
 /// Decodes Basic credentials: `user:password` in Base64.
-fn parse_basic_auth(value: &HeaderValue) -> Option<Credentials> {
+fn decode_basic_auth(value: &HeaderValue) -> Option<String> {
     let encoded = value.to_str().ok()?.strip_prefix(BASIC)?;
-    let decoded = String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()?;
-    let (user, password) = decoded.split_once(':')?;
-    Some(Credentials::Password { user: user.to_owned(), password: Secret(password.to_owned()) })
+    String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok().filter(|login| login.contains(':'))
+}
+
+/// Both a name and a password may contain colons, so `user:password` is split after each name that exists. Without one,
+/// it is split at the first colon, because this node may not have applied the user yet.
+fn readings(login: &str, access: &Access) -> Vec<Credentials> {
+    let splits = login.rmatch_indices(':').map(|(at, _)| (&login[..at], &login[at + 1..]));
+    let mut splits = Vec::from_iter(splits.filter(|(user, _)| access.find(user).is_some()));
+    if splits.is_empty() {
+        splits.extend(login.split_once(':'));
+    }
+    let credentials = |(user, password): (&str, &str)| Credentials::Password {
+        user: user.to_owned(),
+        password: Secret(password.to_owned()),
+    };
+    splits.into_iter().map(credentials).collect()
 }

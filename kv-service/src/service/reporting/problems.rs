@@ -17,12 +17,12 @@ impl Service {
         is_loading: bool,
     ) -> Vec<NodeProblem> {
         let all = self.node_problems(raft, is_loading).chain(self.credential_problems());
-        all.map(to_node_problem).collect()
+        all.map(|problem| to_node_problem(problem, raft)).collect()
     }
 
     /// The problems that are errors. Those of credentials never are, and finding them means checking signatures.
     pub(in crate::service) fn errors(&self, raft: &raft_core::Status, is_loading: bool) -> Vec<NodeProblem> {
-        let problems = self.node_problems(raft, is_loading).map(to_node_problem);
+        let problems = self.node_problems(raft, is_loading).map(|problem| to_node_problem(problem, raft));
         problems.filter(|problem| problem.severity == Severity::Error).collect()
     }
 
@@ -41,8 +41,12 @@ impl Service {
     }
 }
 
-fn to_node_problem(Problem { kind, message }: Problem) -> NodeProblem {
-    let (severity, anchor) = classify(kind);
+fn to_node_problem(Problem { kind, message }: Problem, raft: &raft_core::Status) -> NodeProblem {
+    let (severity, mut anchor) = classify(kind);
+    if kind == ProblemKind::WritesStalled && raft.leader.is_none() {
+        // Without a leader, writes stall on healthy disks too. A hung disk is a problem of its own.
+        anchor = "no-leader";
+    }
     NodeProblem::new(kind.code(), severity, &message, &format!("troubleshooting.md#{anchor}"))
 }
 
@@ -100,7 +104,7 @@ mod tests {
     use raft_core::storage::Recovered;
     use raft_core::{LogIndex, NodeId, Options, Raft, Time};
 
-    use super::{RemedyTexts, storage_problem};
+    use super::{ProblemKind, RemedyTexts, storage_problem, to_node_problem};
 
     fn problem_message(raft: &raft_core::Status) -> Option<String> {
         storage_problem(raft, RemedyTexts::KVD).map(|problem| problem.message)
@@ -118,5 +122,17 @@ mod tests {
         assert!(problem_message(&status).unwrap().starts_with("entry 7 of its log"));
         status.may_vote = false;
         assert!(problem_message(&status).unwrap().contains("kvctl member replace"));
+    }
+
+    #[test]
+    fn stalled_writes_are_blamed_on_the_disks_only_while_there_is_a_leader() {
+        let id = NodeId::new(1).expect("1 is not 0");
+        let raft = Raft::new(id, Options::default(), 1, Time::ZERO, Recovered::default(), SnapshotMeta::NONE);
+        let mut status = raft.expect("the default options are valid").status();
+        for (leader, anchor) in [(None, "#no-leader"), (Some(id), "#a-disk-hangs-or-fails")] {
+            status.leader = leader;
+            let problem = to_node_problem(ProblemKind::WritesStalled.with_message(""), &status);
+            assert!(problem.runbook.ends_with(anchor), "{problem:?}");
+        }
     }
 }

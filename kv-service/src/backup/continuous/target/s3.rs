@@ -137,6 +137,7 @@ fn to_io_error(error: object_store::Error) -> io::Error {
         _ if STORAGE_FULL_CODES.iter().any(|code| text.contains(code)) => ErrorKind::StorageFull,
         _ => ErrorKind::Other,
     };
+    let text = EnvVars::from_env().hide_missing_token_files(text);
     io::Error::new(kind, text.split_whitespace().collect::<Vec<_>>().join(" "))
 }
 

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use hyper::Uri;
 use hyper_util::client::proxy::matcher::Matcher;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use raft_net::internal::shown_path;
 
 const CA_BUNDLE: &str = "AWS_CA_BUNDLE";
 const KEY_ID: &str = "AWS_ACCESS_KEY_ID";
@@ -121,6 +122,17 @@ impl EnvVars {
 
     pub(super) fn ca_bundle(&self) -> Option<PathBuf> {
         self.0.get(CA_BUNDLE).map(PathBuf::from).filter(|path| path.is_file())
+    }
+
+    /// `object_store` quotes the path of a token file that it cannot read, which may be the token itself.
+    pub(super) fn hide_missing_token_files(&self, mut error: String) -> String {
+        for name in [TOKEN_FILE, CONTAINER_TOKEN_FILE] {
+            if let Some(path) = self.0.get(name) {
+                let shown = format!("'{}' ({name})", shown_path(path.as_ref()).display());
+                error = error.replace(&format!("'{path}'"), &shown);
+            }
+        }
+        error
     }
 
     /// Only TLS requests use a proxy, so instance metadata requests never do.
@@ -264,5 +276,12 @@ mod tests {
             ["https://s3.example", "http://s3.example", "https://a.internal"].map(is_proxied),
             [true, false, false]
         );
+    }
+
+    #[test]
+    fn a_token_in_the_place_of_its_path_is_hidden() {
+        let error = "Failed to read token file 'hunter2'".to_owned();
+        let shown = variables("AWS_WEB_IDENTITY_TOKEN_FILE=hunter2").hide_missing_token_files(error);
+        assert_eq!(shown, "Failed to read token file '…' (AWS_WEB_IDENTITY_TOKEN_FILE)");
     }
 }
