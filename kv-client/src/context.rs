@@ -1,9 +1,10 @@
 //! Context files, which hold all that a client needs to reach a cluster.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{fs, io};
 
+use raft_net::internal::{read_small_file, shown_path};
 use raft_net::tls::{Tls, TlsConnector, TlsError, TlsFiles};
 use rand::distr::{Alphanumeric, SampleString};
 use serde::{Deserialize, Serialize};
@@ -45,7 +46,7 @@ pub enum ContextError {
     /// The file is unreadable.
     #[error("{}: cannot read the context file: {reason}", path.display())]
     Read {
-        /// The file.
+        /// The file. A part that does not exist may be a misplaced secret, so `…` replaces it.
         path: PathBuf,
         /// The operating system's error.
         reason: io::Error,
@@ -84,7 +85,8 @@ impl Context {
     /// [`ContextError`]: the file is unreadable or invalid.
     pub fn read(path: impl AsRef<Path>) -> Result<Self, ContextError> {
         let path = path.as_ref().to_owned();
-        let bytes = fs::read(&path).map_err(|reason| ContextError::Read { path: path.clone(), reason })?;
+        let bytes = read_small_file(&path)
+            .map_err(|reason| ContextError::Read { path: shown_path(&path), reason })?;
         let (text, ..) = encoding_rs::UTF_8.decode(&bytes);
         toml::from_str(&text).map_err(|error| {
             let before = text.bytes().take(error.span().map_or(0, |span| span.start));

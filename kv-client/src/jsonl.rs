@@ -1,12 +1,21 @@
 //! Key-value pairs as JSON lines: `{"key":…,"value":…}`. If a key or a value is not valid UTF-8,
 //! the field `key_b64` or `value_b64` contains its bytes in base64.
 
+use std::fmt;
+
 use base64::prelude::{BASE64_STANDARD, Engine};
-use serde::de::IgnoredAny;
+use serde::de::{Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Serialize};
 
 use crate::command::KeyMeta;
 use crate::input::text::without_mark;
+
+/// Marks a line with metadata. Apart from `lease`, which users remove to make keys permanent, its fields would be those
+/// of etcdctl, whose `key` and `value` are in base64.
+const FORMAT: &str = "kvctl";
+
+/// The fields that releases without [`FORMAT`] write before `lease`. etcd's tools put `value` after the revisions.
+const UNMARKED_FIELDS: [&str; 5] = ["key", "value", "create_revision", "mod_revision", "version"];
 
 /// A key-value pair that can be written as JSON, with or without the metadata of the key.
 #[derive(Debug, Serialize)]
@@ -19,6 +28,8 @@ pub struct Pair<'a> {
     meta: Option<KeyMeta>,
     #[serde(skip_serializing_if = "Option::is_none")]
     lease: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    format: Option<&'static str>,
 }
 
 #[derive(Debug, Serialize)]
@@ -49,19 +60,19 @@ impl<'a> Pair<'a> {
             Ok(text) => Value::Text(text),
             Err(_binary) => Value::Binary(BASE64_STANDARD.encode(value)),
         });
-        Self { key, value, meta: None, lease: None }
+        Self { key, value, meta: None, lease: None, format: None }
     }
 
     /// Adds the metadata of the key.
     #[must_use]
     pub fn with_meta(self, meta: KeyMeta) -> Self {
-        Self { meta: Some(meta), lease: None, ..self }
+        Self { meta: Some(meta), lease: None, format: Some(FORMAT), ..self }
     }
 
     /// Adds only the lease of the key, unless it is 0.
     #[must_use]
     pub fn with_lease(self, lease: u64) -> Self {
-        Self { meta: None, lease: (lease != 0).then_some(lease), ..self }
+        Self { meta: None, lease: (lease != 0).then_some(lease), format: None, ..self }
     }
 }
 
@@ -103,6 +114,7 @@ struct Line {
     _version: Option<IgnoredAny>,
     // etcd's tools write signed numbers or strings.
     lease: Option<serde_json::Value>,
+    format: Option<String>,
 }
 
 /// A parsed key-value pair, with what an import needs of its metadata.
@@ -115,10 +127,7 @@ pub struct Entry {
     pub value: Vec<u8>,
     /// Whether the key was attached to a lease.
     pub is_leased: bool,
-    /// Whether the key and the value were given as text, and both are valid base64.
-    pub may_be_base64: bool,
-    /// Whether the pair has a revision but no `lease` field. `kvctl` always writes both, while `etcdctl` omits a lease
-    /// of 0.
+    /// Whether the pair has the fields of `etcdctl get -w json`, which mean that its key and value are still in base64.
     pub has_etcdctl_fields: bool,
 }
 
@@ -127,7 +136,7 @@ pub struct Entry {
 /// # Errors
 /// [`LineError`]: the line is not a key-value pair.
 pub fn parse(line: &[u8]) -> Result<(Vec<u8>, Vec<u8>), LineError> {
-    let entry = decode_entry(serde_json::from_slice(without_mark(line))?)?;
+    let entry = decode_entry(serde_json::from_slice(without_mark(line))?, line)?;
     Ok((entry.key, entry.value))
 }
 
@@ -137,21 +146,47 @@ pub fn next_entry(line: &mut &[u8]) -> Option<Result<Entry, LineError>> {
     *line = without_mark(line.trim_ascii_start());
     let mut pairs = serde_json::Deserializer::from_slice(line).into_iter();
     let first = pairs.next()?;
-    let rest = line[pairs.byte_offset()..].trim_ascii_start();
+    let (json, rest) = line.split_at(pairs.byte_offset());
+    let rest = rest.trim_ascii_start();
     *line = rest.strip_prefix(b",").unwrap_or(rest);
-    Some(first.map_err(LineError::Json).and_then(decode_entry))
+    Some(first.map_err(LineError::Json).and_then(|line| decode_entry(line, json)))
 }
 
-fn decode_entry(line: Line) -> Result<Entry, LineError> {
-    let is_base64 =
-        |text: &Option<String>| text.as_ref().is_some_and(|text| BASE64_STANDARD.decode(text).is_ok());
+fn decode_entry(line: Line, json: &[u8]) -> Result<Entry, LineError> {
+    // etcdctl omits a lease of 0, and does not have the other three fields.
+    let is_ours = line.lease.is_some()
+        || line.format.as_deref() == Some(FORMAT)
+        || line.key_b64.is_some()
+        || line.value_b64.is_some();
     Ok(Entry {
-        may_be_base64: is_base64(&line.key) && is_base64(&line.value),
-        has_etcdctl_fields: line.mod_revision.is_some() && line.lease.is_none(),
+        has_etcdctl_fields: !is_ours && line.mod_revision.is_some() && field_names(json)? != UNMARKED_FIELDS,
         is_leased: line.lease.is_some_and(|lease| lease != 0 && lease != "0"),
         key: decode_field("key", line.key, line.key_b64)?,
         value: decode_field("value", line.value, line.value_b64)?,
     })
+}
+
+/// Returns the field names of a JSON object, in their order.
+fn field_names(json: &[u8]) -> serde_json::Result<Vec<String>> {
+    struct Names;
+
+    impl<'de> Visitor<'de> for Names {
+        type Value = Vec<String>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("an object")
+        }
+
+        fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Self::Value, A::Error> {
+            let mut names = Vec::new();
+            while let Some((name, IgnoredAny)) = fields.next_entry()? {
+                names.push(name);
+            }
+            Ok(names)
+        }
+    }
+
+    serde_json::Deserializer::from_slice(without_mark(json)).deserialize_map(Names)
 }
 
 fn decode_field(

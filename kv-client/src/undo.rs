@@ -157,7 +157,8 @@ pub enum Action {
     /// The key is skipped, because its earlier value is a Kubernetes object whose deletion had begun. This is
     /// decided when a step runs, and never stored in a plan.
     Terminating,
-    /// The key is skipped, because it [belongs to a lock](is_lock). Like `Terminating`, this is never stored in a plan.
+    /// The key is skipped, because it [belongs to a lock](is_lock), or another lease now holds it. Like `Terminating`,
+    /// this is never stored in a plan.
     Lock,
 }
 

@@ -13,12 +13,13 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use crate::escape::printable;
 
 /// Installs this module's lenient parsers for all path arguments and boolean environment variables, including those of
-/// subcommands.
+/// subcommands. Also keeps the values of environment variables, which may be secrets, out of `--help`.
 #[must_use]
 pub fn lenient(command: Command) -> Command {
     let adapt = |argument: Arg| {
+        let argument = argument.hide_env_values(true);
         if argument.get_value_parser().type_id() == TypeId::of::<PathBuf>() {
-            argument.value_parser(PathBufValueParser::new().try_map(|literal| path(&literal)))
+            argument.value_parser(PathParser)
         } else if matches!(argument.get_action(), ArgAction::SetTrue) && argument.get_env().is_some() {
             argument.value_parser(parse_bool)
         } else {
@@ -28,15 +29,44 @@ pub fn lenient(command: Command) -> Command {
     command.mut_args(adapt).mut_subcommands(lenient)
 }
 
+/// Parses with [`path`]. Unlike clap's own errors, its error does not quote the value, which may be a misplaced secret.
+#[derive(Clone)]
+struct PathParser;
+
+impl TypedValueParser for PathParser {
+    type Value = PathBuf;
+
+    fn parse_ref(&self, command: &Command, arg: Option<&Arg>, value: &OsStr) -> Result<PathBuf, clap::Error> {
+        let parser = PathBufValueParser::new().try_map(|literal| path(&literal));
+        parser.parse_ref(command, arg, value).map_err(|mut error| {
+            if !value.is_empty() {
+                error.insert(ContextKind::InvalidValue, ContextValue::String("…".to_owned()));
+            }
+            error
+        })
+    }
+}
+
 /// Returns the arguments of the innermost subcommand, which include the global options.
 #[must_use]
 pub fn innermost(matches: &ArgMatches) -> &ArgMatches {
     matches.subcommand().map_or(matches, |(_name, inner)| innermost(inner))
 }
 
-/// Escapes control characters in the arguments quoted by a clap error.
+/// Escapes control characters in the arguments quoted by a clap error. PEM text starts with hyphens, so clap takes it
+/// for an unknown option, of which only the first word is shown.
 #[must_use]
 pub fn printable_error(mut error: clap::Error) -> clap::Error {
+    if error.kind() == ErrorKind::UnknownArgument
+        && let Some(ContextValue::String(text)) = error.get(ContextKind::InvalidArg)
+        && text.starts_with("---")
+        && let Some((word, _rest)) = text.split_once(char::is_whitespace)
+    {
+        let shown = format!("{word} …");
+        let tip = "if a value starts with -, write --OPTION=VALUE, or put -- before the operands";
+        error.insert(ContextKind::InvalidArg, ContextValue::String(shown));
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    }
     let quoted = error.context().filter_map(|(kind, value)| match value {
         ContextValue::String(text) => Some((kind, printable(text).into_owned())),
         _ => None,

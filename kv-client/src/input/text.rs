@@ -7,6 +7,9 @@ use encoding_rs::{DecoderResult, Encoding, UTF_8};
 /// The byte order mark in UTF-8.
 pub const MARK: &[u8] = "\u{feff}".as_bytes();
 
+/// Far more than any password. Without a limit, a device such as `/dev/zero` would be read for ever.
+const MAX_LINE_KIB: usize = 64;
+
 /// The input is malformed, or in another encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the text is not UTF-8 (it may be Latin-1 or partly UTF-16): save it as UTF-8")]
@@ -79,12 +82,15 @@ pub fn decode(file: &[u8]) -> Result<String, TextError> {
 /// Reads and decodes the first line, without its line end. Does not wait for more input after that line.
 ///
 /// # Errors
-/// The input cannot be read, or is neither UTF-8 nor UTF-16.
+/// The input cannot be read or is neither UTF-8 nor UTF-16, or the line is too long.
 pub fn first_line(input: impl BufRead) -> io::Result<String> {
     let mut decoder = Decoder::default();
     let mut line = String::new();
     let mut bytes = input.bytes();
     while !line.ends_with('\n') {
+        if line.len() > MAX_LINE_KIB << 10 {
+            return Err(io::Error::other(format!("the first line exceeds the limit of {MAX_LINE_KIB} KiB")));
+        }
         let byte = bytes.next().transpose()?;
         decoder.push(byte.as_slice(), &mut line)?;
         if byte.is_none() {

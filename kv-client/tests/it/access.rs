@@ -2,6 +2,8 @@
 //! password is sent.
 
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -105,6 +107,36 @@ fn checklist_notes_state_only_what_is_known_and_keep_the_verdict() {
         assert_eq!(output.contains("Note: authentication is off"), !is_enabled, "{output}");
         assert!(output.ends_with("\nNo problem found on 3 nodes.\n"), "{output}");
     }
+}
+
+#[test]
+fn a_denied_check_fails_doctor_and_is_not_repeated() {
+    let bed = TestBed::new();
+    let denials = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&denials);
+    bed.fake.script(move |seen| match seen.request.body {
+        Body::Write { .. } => {
+            counter.fetch_add(1, Relaxed);
+            Action::Refuse(Refusal::Access(AccessError::Denied))
+        }
+        _ => Action::Serve,
+    });
+    let output = String::from_utf8(bed.run(&["doctor", "--seconds", "1"]).exits_with(7).stdout).unwrap();
+    assert!(output.contains("some checks were denied") && !output.contains("No problem"), "{output}");
+    assert_eq!(denials.load(Relaxed), 1);
+}
+
+#[test]
+fn doctor_does_not_advise_starting_a_node_that_is_no_member() {
+    let bed = TestBed::new();
+    let endpoints = format!("{},unix://{}", bed.addresses[0], bed.path("former").display());
+    let doctor = bed.run(&["doctor", "--seconds", "0", "-e", &endpoints]).exits_with(1);
+    let output = String::from_utf8(doctor.stdout).unwrap();
+    assert!(
+        output.contains("is not the address of a member") && !output.contains("Start the node"),
+        "{output}"
+    );
+    assert!(output.contains(&bed.addresses[2]), "{output}");
 }
 
 fn with_password() -> Options {

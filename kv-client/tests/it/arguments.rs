@@ -10,13 +10,15 @@ fn a_value_with_an_at_sign_never_reads_a_file() {
     let file = bed.file("notes", "private");
     let reference = format!("@{file}");
     for command in [&["put", "k"][..], &["append", "k"], &["cas", "k", "--absent"], &["elect", "k"]] {
-        for value in [&[reference.as_str()][..], &["--", &reference], &["@handle"]] {
+        for value in [&[reference.as_str()][..], &["@handle"]] {
             bed.run(&[command, value].concat()).exits_with(2).stderr_contains("--file");
         }
     }
     bed.run(&["cas", "k", "@old", "--", "new"]).exits_with(2).stderr_contains("--file");
     assert_eq!(bed.key_count(), 0);
 
+    bed.run(&["put", "--", "k", &reference]).exits_with(0);
+    assert_eq!(bed.value(b"k").unwrap(), reference.as_bytes());
     bed.run(&["put", "--", "k", "@handle"]).exits_with(0);
     bed.run(&["cas", "--", "k", "@handle", "@other"]).exits_with(0);
     bed.run(&["append", "k", "--file", &file]).exits_with(0);
@@ -26,14 +28,14 @@ fn a_value_with_an_at_sign_never_reads_a_file() {
 }
 
 #[test]
-fn a_hyphen_after_the_options_is_text_unless_input_is_waiting() {
+fn a_hyphen_after_the_options_is_text() {
     let bed = TestBed::new();
     let mut kvctl = Command::new(env!("CARGO_BIN_EXE_kvctl"));
     kvctl.args(["-e", &bed.addresses[0], "put", "--", "k", "-"]);
     assert!(kvctl.stdin(Stdio::null()).status().unwrap().success());
     bed.run_with(&["shell"], b"append k -- -\n").exits_with(0);
-    bed.run(&["put", "--", "k", "-"]).exits_with(2).stderr_contains("--file /dev/stdin");
-    assert_eq!(bed.value(b"k").unwrap(), b"--");
+    bed.run(&["append", "--", "k", "-"]).exits_with(0);
+    assert_eq!(bed.value(b"k").unwrap(), b"---");
     bed.run_with(&["put", "--file", "/dev/stdin", "--", "-k"], b"piped").exits_with(0);
     assert_eq!(bed.value(b"-k").unwrap(), b"piped");
 }
@@ -90,4 +92,44 @@ fn an_empty_prefix_changes_nothing() {
     bed.run(&["del", "--all"]).prints("1\n");
     bed.run(&["put", "a", "1"]).exits_with(0);
     bed.run_with(&["txn"], b"\ndel \"\\x00\" --from-key\n").prints("1\n");
+}
+
+#[test]
+fn a_secret_in_the_place_of_a_path_is_not_printed() {
+    let bed = TestBed::new();
+    let pem = "-----BEGIN PRIVATE KEY-----\nhunter2\n-----END PRIVATE KEY-----";
+    for secret in ["hunter2", "/hunter2/x", "~hunter2/x", pem] {
+        for command in [
+            &["status", "--context"][..],
+            &["status", "--context", "other", "--context"],
+            &["status", "--tls-ca"],
+            &["status", "--user", "ann", "--password-file"],
+            &["put", "k", "--file"],
+            &["import"],
+        ] {
+            let run = bed.run(&[command, &[secret]].concat());
+            assert!(run.stderr.starts_with("error") && !run.stderr.contains("hunter2"), "{run:?}");
+        }
+    }
+    let mut help = Command::new(env!("CARGO_BIN_EXE_kvctl"));
+    help.arg("--help")
+        .envs(["KV_CONTEXT", "KV_TLS_CA", "KV_USER", "KV_PASSWORD_FILE"].map(|name| (name, "hunter2")));
+    let help = String::from_utf8(help.output().unwrap().stdout).unwrap();
+    assert!(help.contains("KV_PASSWORD_FILE") && !help.contains("hunter2"), "{help}");
+
+    // Without --user, the password file is not read, so the command gets as far as a suggestion.
+    let run = bed.run(&["user", "list", "--password-file", "hunter2"]).stderr_contains("kvctl auth enable");
+    assert!(!run.stderr.contains("hunter2"), "{run:?}");
+}
+
+#[test]
+fn an_endless_file_fails_with_its_limit() {
+    let bed = TestBed::new();
+    for (options, limit) in [
+        (&["--context"][..], "16 MiB"),
+        (&["--tls-ca"], "16 MiB"),
+        (&["--user", "ann", "--password-file"], "64 KiB"),
+    ] {
+        bed.run(&[options, &["/dev/zero", "status"]].concat()).exits_with(1).stderr_contains(limit);
+    }
 }

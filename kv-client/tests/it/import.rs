@@ -46,20 +46,28 @@ fn a_limited_dump_needs_all_its_pages() {
 }
 
 #[test]
-fn undecoded_base64_is_refused_but_words_that_resemble_it_are_not() {
+fn the_fields_of_a_line_decide_whether_it_is_text() {
     let bed = TestBed::new();
-    let text_key = r#"{"key":"YS9i","value":"MQ=="}"#;
-    let binary_key = r#"{"key":"/wA=","mod_revision":2,"value":"MQ=="}"#;
     let ordinary = r#"{"key":"a","value":"1"}"#;
-    for input in [text_key, &format!("{ordinary}\n{binary_key}")] {
-        import(&bed, &[], input).exits_with(1).stderr_contains("look like base64");
+    let of_etcdctl = r#"{"key":"YS9i","create_revision":2,"mod_revision":2,"version":1,"value":"MQ=="}"#;
+    let sorted = r#"{"create_revision":2,"key":"YS9i","mod_revision":2,"value":"MQ==","version":1}"#;
+    for line in [of_etcdctl, sorted] {
+        import(&bed, &[], &format!("{ordinary}\n{line}"))
+            .exits_with(1)
+            .stderr_contains("line 2: the pair has");
     }
     assert_eq!(bed.key_count(), 0);
-    import(&bed, &[], r#"{"key":"user","value":"true"}"#).exits_with(0);
-    import(&bed, &[], r#"{"key":"user","value":"true","mod_revision":2,"lease":0}"#).exits_with(0);
-    import(&bed, &[], &format!("{text_key}\n{ordinary}")).exits_with(0);
-    import(&bed, &["--literal"], text_key).exits_with(0);
-    assert_eq!(bed.value(b"YS9i").unwrap(), b"MQ==");
+    import(&bed, &["--literal"], of_etcdctl).exits_with(0);
+
+    let mut listed: serde_json::Value =
+        serde_json::from_slice(&bed.run(&["get", "YS9i", "-o", "json"]).stdout).unwrap();
+    listed.as_object_mut().unwrap().remove("lease").unwrap();
+    let unmarked = r#"{"key":"YS9i","value":"MQ==","create_revision":2,"mod_revision":2,"version":1}"#;
+    for line in [r#"{"key":"YS9i","value":"MQ=="}"#, &listed.to_string(), unmarked] {
+        bed.run(&["del", "YS9i"]).exits_with(0);
+        import(&bed, &[], line).exits_with(0);
+        assert_eq!(bed.value(b"YS9i").unwrap(), b"MQ==");
+    }
 }
 
 #[test]

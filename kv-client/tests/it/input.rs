@@ -146,7 +146,7 @@ fn a_duration_with_an_unlikely_unit_gets_a_warning() {
 #[test]
 fn messages_and_the_table_of_a_transaction_escape_control_characters() {
     let bed = TestBed::new();
-    bed.run(&["import", "a\x1b\nb"]).exits_with(1).stderr_contains(r"error: a\u{1b}\nb: No such file");
+    bed.run(&["export", "a\x1b\nb/c"]).exits_with(1).stderr_contains(r"error: a\u{1b}\nb/c: No such file");
     bed.run(&["compact", "1\n2"]).exits_with(2).stderr_contains(r"'1\n2'");
     bed.run(&["put", "k\u{202e}", "\"v\"\n"]).exits_with(0);
     let table = bed.run(&["-o", "table", "txn", "--then", "get k\u{202e}"]).exits_with(0).stdout;

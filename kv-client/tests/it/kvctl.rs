@@ -277,7 +277,7 @@ fn a_prefix_lists_its_keys_in_order_with_limit_and_after() {
     bed.run(&["get", "--prefix", "none"]).prints("");
     let table = "KEY  VALUE  REVISION  VERSION\nb    B      5         1\n";
     bed.run(&["-o", "table", "get", "--prefix", "b"]).prints(table);
-    let json = r#"{"key":"b","value":"B","create_revision":5,"mod_revision":5,"version":1,"lease":0}"#;
+    let json = r#"{"key":"b","value":"B","create_revision":5,"mod_revision":5,"version":1,"lease":0,"format":"kvctl"}"#;
     bed.run(&["-o", "json", "get", "--prefix", "b"]).prints(format!("{json}\n"));
     bed.run(&["-o", "json", "get", "b"]).prints(format!("{json}\n"));
 }
@@ -442,9 +442,7 @@ fn a_line_that_cannot_be_imported_is_reported_with_its_number_and_the_reason() {
         run.exits_with(1).stderr_contains(error).stderr_contains("nothing was imported");
         assert_eq!(bed.key_count(), 0);
     }
-    bed.run(&["import", "/nonexistent/file"])
-        .exits_with(1)
-        .stderr_contains("error: /nonexistent/file: No such file");
+    bed.run(&["import", "/nonexistent/file"]).exits_with(1).stderr_contains("/…: No such file");
 }
 
 #[test]

@@ -242,3 +242,39 @@ async fn a_node_opts_in_by_adding_the_key_and_keeps_its_host_names() {
     let other = old.replacen("run", "config", 1) + " --tls-ca-key certs/app-key.pem";
     site.kvd(&other).await.fails(1, &["certs/ca.pem", "no certificate for the CA key"]);
 }
+
+#[tokio::test]
+async fn a_hyphen_as_the_output_file_is_standard_output() {
+    let site = Site::start(1).await;
+    site.as_root("put key value").await.succeeds();
+    let root = "--timeout 30s --context prod/root.context";
+    for (program, arguments, name) in [
+        (kvctl(), format!("{root} snapshot save -"), "saved"),
+        (kvd(), "snapshot convert saved - --to kvd".to_owned(), "converted"),
+        (kvctl(), format!("{root} user add pay --prefix pay/ --save -"), "pay.context"),
+    ] {
+        let mut command = site.command(program, &arguments);
+        command.stdout(fs::File::create(site.path(name)).unwrap());
+        run(command).await.succeeds();
+    }
+    site.kvd("snapshot verify converted").await.succeeds();
+    site.kvctl("--context pay.context put pay/k v").await.succeeds();
+    assert!(!site.path("-").exists());
+
+    let mut unread = site.command(kvctl(), &format!("{root} snapshot save -"));
+    unread.stdout(fs::File::options().write(true).open("/dev/full").unwrap());
+    run(unread).await.fails(1, &["cannot write to standard output"]);
+}
+
+#[tokio::test]
+async fn a_node_that_waits_for_its_cluster_is_not_taken_for_a_slow_login() {
+    let mut site = Site::init(3).await;
+    site.start_node(0, "prod/kvd.toml");
+    site.nodes[0].wait_for_log("waiting").await;
+    eventually("the cause", async || {
+        let output = run(site.command(kvctl(), "--timeout 1s --context prod/root.context member list")).await;
+        assert!(!output.err.contains("login timed out"), "{output:?}");
+        output.err.contains("cannot accept clients right now").then_some(())
+    })
+    .await;
+}

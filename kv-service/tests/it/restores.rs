@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use crate::cluster::{Cluster, Node, eventually, free_addresses, kvd};
 use crate::operator::CommandOutput;
@@ -135,31 +135,31 @@ async fn a_restore_with_a_member_list_passes_the_lost_revisions_and_names_an_emp
 }
 
 #[tokio::test]
-async fn a_backup_replaces_an_earlier_one_but_not_that_of_a_cluster_that_was_further() {
+async fn a_backup_replaces_only_an_earlier_one_of_its_cluster_and_keeps_any_other_file() {
     let mut cluster = Cluster::start(1);
     let file = cluster.scratch().join("backup.kvd");
     for _ in 0..2 {
         cluster.client().put("key", "old").await.unwrap();
         save(&cluster, &file, &[]).await.succeeds();
     }
-    restore(&mut cluster.nodes[0], &file, &[]);
-    cluster.nodes[0].start();
-    cluster.client().delete("key").await.unwrap();
-    save(&cluster, &file, &[]).await.succeeds();
+    let kept = |number: u32| file.with_added_extension(format!("old-{number}"));
+    assert!(!kept(1).exists());
 
     let saved = fs::read(&file).unwrap();
     cluster.nodes[0].wipe();
     cluster.nodes[0].start();
     cluster.client().put("key", "of an empty cluster").await.unwrap();
-    save(&cluster, &file, &[]).await.fails(1, &["the file was not replaced", "--force"]);
-    assert_eq!(fs::read(&file).unwrap(), saved);
-    let in_etcd_format = cluster.scratch().join("backup.db");
-    fs::write(&in_etcd_format, [0; 20_000]).unwrap();
-    let yesterday = SystemTime::now() - Duration::from_hours(24);
-    fs::File::open(&in_etcd_format).unwrap().set_modified(yesterday).unwrap();
-    save(&cluster, &in_etcd_format, &[]).await.fails(1, &["the file was not replaced"]);
-    save(&cluster, &file, &["--force"]).await.succeeds();
-    assert_ne!(fs::read(&file).unwrap(), saved);
+    assert_contains(&save(&cluster, &file, &[]).await.succeeds().err, &["is kept as", "backup.kvd.old-1"]);
+    save(&cluster, &file, &[]).await.succeeds();
+    assert!(fs::read(&file).unwrap() != saved && !kept(2).exists());
+
+    let in_etcd_format = [0; 20_000];
+    for flags in [&[][..], &["--force"]] {
+        fs::write(&file, in_etcd_format).unwrap();
+        save(&cluster, &file, flags).await.succeeds();
+    }
+    assert_eq!(fs::read(kept(1)).unwrap(), saved);
+    assert!(fs::read(kept(2)).unwrap() == in_etcd_format && !kept(3).exists());
 }
 
 #[tokio::test]

@@ -56,6 +56,21 @@ fn add_user(cluster: &Cluster, name: &str, roles: &str, login: &[String]) {
     assert!(child.wait().expect("kvctl ends").success());
 }
 
+#[tokio::test]
+async fn a_name_with_a_colon_logs_in_beside_the_name_that_it_starts_with() {
+    let cluster = Cluster::start_with(1, &["--bcrypt-cost=4"]);
+    let root = enable_auth(&cluster).await;
+    add_user(&cluster, "ann:admin", "root", &root);
+    // Each password ends with its user's name, so it may contain a colon too. `ls` logs in over HTTP.
+    for user in ["ann:admin", "ann"] {
+        let login = login_args(&cluster, user);
+        let login = login.each_ref().map(String::as_str);
+        for command in [&["put", "app/k", "v"][..], &["--etcdctl", "get", "app/k"], &["ls", "app/"]] {
+            cluster.kvctl(&[&login, command].concat()).await.succeeds();
+        }
+    }
+}
+
 /// Enables authentication with the users `root` and `ann`, and returns root's login arguments. `ann` may read and write
 /// the prefix `app/`, and read the key `shared`.
 pub(crate) async fn enable_auth(cluster: &Cluster) -> [String; 4] {

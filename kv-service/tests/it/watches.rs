@@ -161,7 +161,8 @@ async fn watch_exec_never_runs_without_its_value() {
         assert_eq!(next_line(&mut lines).await, None);
         assert_eq!(watch.wait().await.unwrap().code(), Some(1));
 
-        let (_watch, mut lines) = watch_exec(&cluster, &["--stdin-only", "--exec", "wc -c"]);
+        let (_watch, mut lines) =
+            watch_exec(&cluster, &["--stdin-only", "--exec", "KV_VALUE=$(wc -c); echo $KV_VALUE"]);
         assert_eq!(next_line(&mut lines).await.unwrap(), "100000");
         assert_eq!(next_line(&mut lines).await.unwrap(), value.len().to_string());
         let unset = ["watch", "k", "--stdin-only", "--exec", "echo $KV_VALUE"];

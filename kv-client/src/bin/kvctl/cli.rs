@@ -73,14 +73,16 @@ pub(crate) enum Command {
     /// Show the status of every node and check that their data matches
     ///
     /// Exits with 0 if there is a leader and the data matches, even if some nodes are down. Exits with 1 if a
-    /// node belongs to another cluster, 5 if there is no leader or no node responds, and 8 if the data has
-    /// diverged.
+    /// node belongs to another cluster, 5 if there is no leader or no node responds, 7 if a node denies the
+    /// login, and 8 if the data has diverged.
     Status,
     /// Check that each endpoint is alive; needs no user or password
     ///
     /// Exits with 5 if any endpoint fails the check. A node without a leader still counts as alive.
     Health(health::HealthArgs),
     /// Diagnose the cluster and suggest a fix for each problem
+    ///
+    /// Exits with 1 if there is a problem, and otherwise with 7 if a check was denied for lack of the root role.
     Doctor(doctor::DoctorArgs),
     /// Show the largest prefixes, and the busiest prefixes and clients
     ///

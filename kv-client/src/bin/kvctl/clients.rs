@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use anyhow::Result;
-use kv_client::tls::{Identity, Servers, Tls, TlsConnector, TlsOptions};
+use kv_client::tls::{Identity, Servers, Tls, TlsConnector, TlsError, TlsOptions};
 use kv_client::{Client, Connector, Options, TcpConnector};
+use raft_net::internal::is_missing_pem;
 use tokio::task::JoinSet;
 
 use crate::exit::Usage;
@@ -37,9 +38,16 @@ pub(crate) fn connect(global: &Global, exactly_once: bool) -> Result<Client> {
     Ok(client)
 }
 
+/// Creates a client that sends no password.
+pub(crate) fn anonymous(global: &Global) -> Result<Client> {
+    let mut without_login = global.clone();
+    without_login.login.credentials = None;
+    connect(&without_login, false)
+}
+
 /// Returns a TLS connector if the command line has TLS options, and a plain TCP connector otherwise.
 pub(crate) fn connector(args: &TlsArgs) -> Result<Arc<dyn Connector>> {
-    let TlsArgs { tls_ca, tls_cert, tls_key, tls_verify_host, servers } = args.clone();
+    let TlsArgs { tls_ca, tls_cert, tls_key, tls_verify_host, servers, loaded } = args.clone();
     let uses_tls = tls_ca.is_some() || servers.is_some();
     let identity = match (tls_cert, tls_key) {
         (None, None) if uses_tls => None,
@@ -55,7 +63,20 @@ pub(crate) fn connector(args: &TlsArgs) -> Result<Arc<dyn Connector>> {
         options.servers = servers;
         options.accepts_simple_certificates = true;
     }
-    Ok(Arc::new(TlsConnector::new(TcpConnector, Arc::new(Tls::load(options)?))))
+    let tls = match loaded.get() {
+        Some(tls) => Arc::clone(tls),
+        None => Arc::new(Tls::load(options).map_err(|error| name_missing_file(args, error))?),
+    };
+    Ok(Arc::new(TlsConnector::new(TcpConnector, Arc::clone(loaded.get_or_init(|| tls)))))
+}
+
+/// The error does not show the name of a missing file, so add its option.
+fn name_missing_file(args: &TlsArgs, error: TlsError) -> anyhow::Error {
+    let files = [("--tls-ca", &args.tls_ca), ("--tls-cert", &args.tls_cert), ("--tls-key", &args.tls_key)];
+    match files.into_iter().find(|(_, path)| path.as_deref().is_some_and(is_missing_pem)) {
+        Some((option, _)) => anyhow::Error::new(error).context(format!("{option} names no file")),
+        None => error.into(),
+    }
 }
 
 /// Closes the sessions of these clients. A failure is harmless and not reported, because the cluster removes

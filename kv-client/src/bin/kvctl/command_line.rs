@@ -26,11 +26,13 @@ pub(crate) fn parse(args: Vec<OsString>) -> Cli {
         Cli::command().error(ErrorKind::ArgumentConflict, problem).exit();
     }
     cli.global.literal_operands = value::count_literals(&args);
-    if let Some(user) = &mut cli.global.login.user {
+    if cli.global.etcdctl
+        && let Some(user) = &mut cli.global.login.user
+    {
         invocation::keep_password(user, &args);
     }
     if cli.global.etcdctl
-        && let Err(problem) = etcdctl::resolve_settings(&mut cli.global)
+        && let Err(problem) = etcdctl::resolve_settings(&mut cli.global, &matches)
     {
         Cli::command().error(ErrorKind::ValueValidation, problem).exit();
     }

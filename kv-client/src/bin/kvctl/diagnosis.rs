@@ -63,6 +63,10 @@ fn responses(nodes: &[StatusResult]) -> impl Iterator<Item = &NodeStatus> {
     nodes.iter().flat_map(|node| &node.status)
 }
 
+fn failures(nodes: &[StatusResult]) -> impl Iterator<Item = &NodeError> {
+    nodes.iter().filter_map(|node| node.status.as_ref().err())
+}
+
 /// Describes the members that are running but did not respond at their client addresses.
 pub(crate) fn reachability_note(nodes: &[StatusResult]) -> Option<String> {
     let symptoms = [
@@ -83,15 +87,17 @@ pub(crate) fn reachability_note(nodes: &[StatusResult]) -> Option<String> {
     (!notes.is_empty()).then(|| notes.join("; "))
 }
 
+/// Whether the node has rejected the login, or its lack of one.
+pub(crate) const fn is_denial(error: &NodeError) -> bool {
+    matches!(
+        error.problem,
+        Problem::Refused(Refusal::Access(_)) | Problem::HelloRefused(HelloRefusal::Credentials { .. })
+    )
+}
+
 /// Returns an authentication error if every status request failed and at least one node rejected the login.
 pub(crate) fn check_auth(nodes: &[StatusResult]) -> Result<(), Error> {
-    let is_auth_error = |error: &&NodeError| {
-        matches!(
-            error.problem,
-            Problem::Refused(Refusal::Access(_)) | Problem::HelloRefused(HelloRefusal::Credentials { .. })
-        )
-    };
-    let refused = nodes.iter().filter_map(|node| node.status.as_ref().err()).find(is_auth_error);
+    let refused = failures(nodes).find(|error| is_denial(error));
     match refused.filter(|_| nodes.iter().all(|node| node.status.is_err())) {
         Some(refused) => Err(Error::NotApplied(Cause::Refused(Box::new(refused.clone())))),
         None => Ok(()),
@@ -100,12 +106,15 @@ pub(crate) fn check_auth(nodes: &[StatusResult]) -> Result<(), Error> {
 
 /// Requests the status of all nodes, and returns a remedy for a command that timed out with `error`.
 pub(crate) async fn diagnose(client: &Client, global: &Global, error: &anyhow::Error) -> String {
-    let client = client.clone().with_deadline(global.grace());
-    let nodes = fetch_statuses(&client, global).await;
+    let mut nodes = fetch_statuses(&client.clone().with_deadline(global.grace()), global).await;
+    if slow_login(&nodes).is_some() && global.grace() < global.timeout {
+        // A node without a leader delays each login, and then says why. Only the full timeout shows a slow login.
+        nodes = fetch_statuses(client, global).await;
+    }
     // The cluster may look healthy by now, because the login has finished in the meantime.
     if find_leader(&nodes).is_some()
         && let Some(address) = exit::connect_timeout_address(error)
-        && login::responds_without_password(global, address).await
+        && login::probe_without_password(global, address).await == login::Probe::Responds
     {
         return login::describe(address);
     }
@@ -138,6 +147,23 @@ fn is_tls_or_auth_failure(error: &NodeError) -> bool {
     }
 }
 
+/// Returns the remedy if no member of a cluster has responded.
+fn remedy_without_members(nodes: &[StatusResult]) -> String {
+    if responses(nodes).next().is_some() {
+        return "the reachable nodes belong to no cluster: kvctl status shows why".to_owned();
+    }
+    if let Some(remedy) = failures(nodes).find_map(credentials_remedy) {
+        return remedy.to_owned();
+    }
+    let is_waiting =
+        |error: &&NodeError| matches!(error.problem, Problem::HelloRefused(HelloRefusal::NotReady { .. }));
+    match failures(nodes).find(is_waiting) {
+        Some(node) => format!("{}. If its cluster runs elsewhere, add a member's address with -e", printable(&node.problem.to_string())),
+        None => "check that kvd is running on the nodes, and that their addresses are correct (-e, KV_ENDPOINTS). With \
+                 --etcdctl, kvctl reads etcdctl's environment variables instead, and uses port 2379".to_owned(),
+    }
+}
+
 /// Returns a remedy for the operator, based on the status of the nodes.
 pub(crate) fn remedy(nodes: &[StatusResult]) -> String {
     let leader = find_leader(nodes);
@@ -147,18 +173,7 @@ pub(crate) fn remedy(nodes: &[StatusResult]) -> String {
         return remedy;
     }
     let responses = || responses(nodes);
-    let Some(newest) = most_up_to_date(nodes) else {
-        let refusal = nodes.iter().find_map(|node| credentials_remedy(node.status.as_ref().err()?));
-        let remedy = match (responses().next(), refusal) {
-            (None, Some(remedy)) => remedy,
-            (None, None) => {
-                "check that kvd is running on the nodes, and that their addresses are correct (-e, KV_ENDPOINTS). With \
-                 --etcdctl, kvctl reads etcdctl's environment variables instead, and uses port 2379"
-            }
-            (Some(_), _) => "the reachable nodes belong to no cluster: kvctl status shows why",
-        };
-        return remedy.to_owned();
-    };
+    let Some(newest) = most_up_to_date(nodes) else { return remedy_without_members(nodes) };
     let up: BTreeSet<_> = responses().map(|status| &status.node_id).collect();
     let voters: Vec<_> = newest.members.iter().filter(|member| member.voter).collect();
     let down = voters.iter().filter(|voter| !up.contains(&voter.node_id));

@@ -3,7 +3,8 @@
 use std::env;
 use std::ffi::OsString;
 
-use clap::Command;
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Command};
 use kv_client::command::Secret;
 use kv_client::internal::input::arguments::{trim, without_return};
 use kv_client::protocol::Credentials;
@@ -38,12 +39,12 @@ pub(crate) fn with_env_vars(command: Command) -> Command {
         .mut_arg("tls_key", |flag| flag.alias("key"));
     variables.into_iter().fold(command, |command, (id, name)| {
         // As in etcdctl, an empty variable has no effect.
-        command.mut_arg(id, |flag| flag.env(non_empty_env(name).map(|_| name)).hide_env_values(true))
+        command.mut_arg(id, |flag| flag.env(non_empty_env(name).map(|_| name)))
     })
 }
 
 /// Derives the TLS settings and credentials from the parsed options, as `etcdctl` does.
-pub(crate) fn resolve_settings(global: &mut Global) -> Result<(), &'static str> {
+pub(crate) fn resolve_settings(global: &mut Global, matches: &ArgMatches) -> Result<(), &'static str> {
     if global.context.is_some() {
         return Err("--context and --etcdctl each name a cluster: use only one of them");
     }
@@ -66,6 +67,11 @@ pub(crate) fn resolve_settings(global: &mut Global) -> Result<(), &'static str> 
     }
     let login = &mut global.login;
     let Some(user) = &login.user else { return Ok(()) };
+    let is_flag = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
+    if is_flag("user") && is_flag("password_file") && matches.get_one("user") == Some(user) {
+        // As with etcdctl's `--password`, a colon is then part of the name.
+        return Ok(());
+    }
     // The commands that `kvctl` suggests in its hints contain `--user NAME` without a password. That flag overrides
     // `ETCDCTL_USER=NAME:PASSWORD`, so still use the variable's password if the names match.
     let embedded_password = || {

@@ -3,12 +3,14 @@
 use std::collections::{BTreeSet, HashSet};
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches};
 use kv_client::internal::escape::shell_bytes;
 use kv_client::internal::input::arguments::{items, without_return};
 use kv_client::tls::Servers;
+use raft_net::internal::shown_path;
 
 use crate::options::{Global, parse_endpoint};
 
@@ -28,7 +30,7 @@ pub(crate) fn command_prefix(matches: &ArgMatches, global: &Global) -> String {
     words.push("kvctl".to_owned());
     words.extend(SWITCHES.into_iter().filter(|id| matches.get_flag(id)).map(flag));
     for id in OPTIONS {
-        if let Some(value) = explicit_value(matches, id) {
+        if let Some(value) = explicit_value(matches, global, id) {
             words.push(option(&flag(id), value));
         }
     }
@@ -60,11 +62,13 @@ pub(crate) fn check_address_lists(args: &[OsString]) -> Result<(), String> {
             }
         }
         if let Some(other) = lists.iter().find(|list| addresses(list) != addresses(lists[0])) {
-            let expected = if names[0] == "--context" { "one file" } else { "one comma-separated list" };
+            let (found, expected) = match names[0] {
+                "--context" => ("with different values".to_owned(), "one file"),
+                _ => (format!("as {:?} and as {other:?}", lists[0]), "one comma-separated list"),
+            };
             return Err(format!(
-                "{} is given twice, as {:?} and as {other:?}: give {expected}, and check whether an \
-                 alias adds the other",
-                names[0], lists[0]
+                "{} is given twice, {found}: give {expected}, and check whether an alias adds the other",
+                names[0]
             ));
         }
     }
@@ -94,26 +98,33 @@ pub(crate) fn option(name: &str, value: impl AsRef<[u8]>) -> String {
     format!("{name}{separator}{}", shell_bytes(value))
 }
 
-/// Returns an explicitly set option value, with any password removed. The value is returned even if it equals the
+/// Returns an explicitly set option value, without any secret. The value is returned even if it equals the
 /// default, because it may override an environment variable.
-fn explicit_value(matches: &ArgMatches, id: &str) -> Option<Vec<u8>> {
+fn explicit_value(matches: &ArgMatches, global: &Global, id: &str) -> Option<Vec<u8>> {
     let source = matches.value_source(id)?;
     if source == ValueSource::DefaultValue {
         return None;
     }
+    if let Ok(Some(path)) = matches.try_get_one::<PathBuf>(id)
+        && shown_path(path) != *path
+    {
+        // The value is no file, so it may be a private key in PEM. A variable is probably still set for the next command.
+        return (source == ValueSource::CommandLine).then(|| b"FILE".to_vec());
+    }
     let mut seen = HashSet::new();
     let items: Vec<_> =
         matches.get_raw(id)?.map(OsStrExt::as_bytes).filter(|item| seen.insert(*item)).collect();
-    let mut value = items.join(&b',');
+    let value = items.join(&b',');
     if id == "user"
-        && let Some(colon) = value.iter().position(|byte| *byte == b':')
+        && let Some(name) = &global.login.user
+        && name.as_bytes() != value
     {
         if source == ValueSource::EnvVariable && matches.contains_id("password_file") {
             // Leave `--user` out, so that the suggested command still takes `NAME:PASSWORD` from the environment. With
             // `--user NAME`, it would use the password from `--password-file` instead.
             return None;
         }
-        value.truncate(colon);
+        return Some(name.clone().into_bytes());
     }
     Some(value)
 }

@@ -13,7 +13,6 @@ macro_rules! say {
     }};
 }
 
-mod atomic_file;
 mod backing;
 mod backup_reader;
 mod browsing;
@@ -30,6 +29,7 @@ mod invocation;
 mod lines;
 mod options;
 mod output;
+mod output_file;
 mod pages;
 mod parse;
 mod password;

@@ -1,13 +1,14 @@
 //! Options shared by many commands: connection, TLS, authentication, read consistency and the shell.
 
 use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use kv_client::ReadOptions;
 use kv_client::internal::input::arguments::{trim, without_return};
 use kv_client::protocol::Credentials;
-use kv_client::tls::Servers;
+use kv_client::tls::{Servers, Tls};
 use raft_net::connector::UNIX_PREFIX;
 
 use crate::format;
@@ -145,7 +146,7 @@ pub(crate) struct TlsArgs {
     #[arg(long, global = true, env = "KV_TLS_CERT", value_name = "FILE")]
     pub(crate) tls_cert: Option<PathBuf>,
     /// Private key (PEM) for --tls-cert
-    #[arg(long, global = true, env = "KV_TLS_KEY", value_name = "FILE", hide_env_values = true)]
+    #[arg(long, global = true, env = "KV_TLS_KEY", value_name = "FILE")]
     pub(crate) tls_key: Option<PathBuf>,
     /// Verify each node's certificate against its host name or IP address, as etcdctl does, instead of the
     /// name node.kvd
@@ -154,6 +155,9 @@ pub(crate) struct TlsArgs {
     /// Set if `--etcdctl` requests TLS, in which case the CA file is optional.
     #[arg(skip)]
     pub(crate) servers: Option<Servers>,
+    /// The loaded files, which all connections share, because a pipe can be read only once.
+    #[arg(skip)]
+    pub(crate) loaded: Arc<OnceLock<Arc<Tls>>>,
 }
 
 /// Authentication options.

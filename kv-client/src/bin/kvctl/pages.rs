@@ -121,11 +121,11 @@ pub(crate) async fn request<'a>(
     Ok(response)
 }
 
-/// Fetches and parses a JSON page. Returns `None` on any error.
-pub(crate) async fn json<T: DeserializeOwned>(global: &Global, endpoint: &str, path: &str) -> Option<T> {
-    let connector = connector(&global.tls).ok()?;
-    let response = request(&*connector, global, endpoint, path, "the page").await.ok()?;
-    serde_json::from_slice(&read_body(response).await.ok()?).ok()
+/// Fetches and parses a JSON page.
+pub(crate) async fn json<T: DeserializeOwned>(global: &Global, endpoint: &str, path: &str) -> Result<T> {
+    let connector = connector(&global.tls)?;
+    let response = request(&*connector, global, endpoint, path, "the page").await?;
+    Ok(serde_json::from_slice(&read_body(response).await?)?)
 }
 
 pub(crate) async fn read_body(mut response: Download<'_>) -> Result<Vec<u8>> {

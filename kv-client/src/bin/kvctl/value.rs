@@ -4,14 +4,13 @@ use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::Args;
 use kv_client::command::MAX_VALUE_BYTES;
-use kv_client::internal::input::arguments;
-use rustix::fs::{FileType, fstat};
+use raft_net::internal::shown_path;
 use tokio::process::Command;
 use tokio::task::spawn_blocking;
 
@@ -21,7 +20,7 @@ use crate::options::Global;
 /// A value on the command line, or the file that holds it.
 #[derive(Debug, Args)]
 pub(crate) struct ValueArgs {
-    /// The value, or - to read it from standard input. After --, the value is text, and refused if it could be meant otherwise
+    /// The value, or - to read it from standard input. After --, the value is always text
     #[arg(required_unless_present = "file")]
     value: Option<OsString>,
     /// Read the value from this file
@@ -83,7 +82,6 @@ pub(crate) async fn read_operand(
     later_operands: usize,
 ) -> Result<Vec<u8>> {
     if later_operands < global.literal_operands {
-        check_literal(global, &operand)?;
         return Ok(operand.into_vec());
     }
     if operand == "-" {
@@ -99,30 +97,8 @@ pub(crate) async fn read_operand(
     Ok(operand.into_vec())
 }
 
-/// Refuses a text that also names data at hand. Storing the text would lose that data if the caller meant it.
-fn check_literal(global: &Global, text: &OsStr) -> Result<(), Usage> {
-    if let Some(name) = text.as_bytes().strip_prefix(b"@")
-        && let Ok(path) = arguments::path(Path::new(OsStr::from_bytes(name)))
-        && path.metadata().is_ok_and(|metadata| !metadata.is_dir())
-    {
-        return Err(Usage(
-            "the value is @ followed by the name of an existing file: to store that file, use --file FILE; to \
-             store this text, pass it on standard input",
-        ));
-    }
-    let is_redirected = fstat(io::stdin())
-        .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) != FileType::CharacterDevice);
-    if text == "-" && is_redirected && global.shell.is_none() {
-        return Err(Usage(
-            "the value - follows --, but standard input is redirected: to store that input, use --file \
-             /dev/stdin; to store a hyphen, add < /dev/null",
-        ));
-    }
-    Ok(())
-}
-
 pub(crate) async fn read_file(path: PathBuf) -> Result<Vec<u8>> {
-    let name = path.display().to_string();
+    let name = format!("--file {}", shown_path(&path).display());
     // Opening a named pipe blocks, and signals must still be handled.
     spawn_blocking(move || read_bounded(File::open(path)?)).await?.context(name)
 }

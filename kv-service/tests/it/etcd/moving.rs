@@ -3,7 +3,7 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use kv_client::command::{Comparison, Operation, Target, Transaction};
+use kv_client::command::{AccessChange, Comparison, Operation, Permission, Target, Transaction};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::TcpListener;
@@ -169,4 +169,21 @@ async fn protected_keys_are_imported_only_into_a_protected_cluster() {
     let _importer = import(&users::enable_auth(&new).await);
     let root = users::client(&new, Some("root"));
     eventually("the copy", async || root.get("secret").await.ok()?.value).await;
+}
+
+#[tokio::test]
+async fn a_mirror_that_may_not_check_the_users_fails() {
+    let [old, new] = [(); 2].map(|()| Cluster::start_with(1, &["--bcrypt-cost=4"]));
+    users::enable_auth(&old).await;
+    let allow = AccessChange::Permit {
+        role: "app".to_owned(),
+        permission: Permission { read: true, ..Permission::default() },
+    };
+    users::client(&old, Some("root")).change_access(allow).await.unwrap();
+    let mut command = Command::from(kvctl());
+    command.args(["-e", &new.nodes[0].client, "--timeout", "20s"]).args(users::enable_auth(&new).await);
+    command.args(["import", "--keep-revisions", "--from-etcd", &old.nodes[0].client, "--from-user", "ann"]);
+    command.env("KV_ETCD_PASSWORD", users::password("ann"));
+    let importer = command.stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+    assert_import_fails(importer, "a user with the root role").await;
 }

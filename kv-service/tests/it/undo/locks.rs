@@ -10,17 +10,31 @@ async fn assert_locks_are_left_alone(cluster: &Cluster, client: &Client, point: 
     put(client, "a/decimal/26", "", 0x1a).await;
     put(client, "a/negative/-1c", "", (-0x1c_i64).cast_unsigned()).await;
     put(client, "a/service/1b", "address", 0x1a).await;
+    put(client, "a/leader", "A", 0x1a).await;
+    put(client, "a/member", "old", 0x1a).await;
     let good = put(client, "a/data/0", "1", 0).await;
     delete_prefix(client).await;
+    put(client, "a/leader", "B", 0x1b).await;
+    put(client, "a/member", "new", 0x1a).await;
     put(client, "a/held/1b", "", 0x1b).await;
-    let bad = put(client, "a/new", "", 0x1b).await;
+    put(client, "a/new/leader", "B", 0x1b).await;
+    let bad = put(client, "a/new", "", 0).await;
 
     let planned = undo(cluster, &format!("--all {point} {good} --as-of {bad}")).await.succeeds();
     let done = apply(cluster, &planned).await;
     for output in [planned, done] {
-        assert!(output.err.contains("restore 2, delete 1, skip-lock 4"), "{output:?}");
+        assert!(output.err.contains("restore 2, revert 1, delete 1, skip-lock 6"), "{output:?}");
     }
-    assert_eq!(Vec::from_iter(state(client).await.into_keys()), ["a/data/0", "a/held/1b", "a/service/1b"]);
+    assert_eq!(
+        Vec::from_iter(state(client).await.into_keys()),
+        ["a/data/0", "a/held/1b", "a/leader", "a/member", "a/new/leader", "a/service/1b"]
+    );
+    for (key, value) in [("a/leader", "B"), ("a/member", "old")] {
+        assert_eq!(
+            client.get(key).await.expect("the node serves").value.expect("the key exists").bytes,
+            value
+        );
+    }
 }
 
 #[tokio::test]

@@ -43,7 +43,8 @@ pub(crate) enum UserCommand {
     Passwd {
         /// User name
         name: String,
-        /// Generate the password, and write it to this context file. If the file exists, use its password
+        /// Generate the password, and write it to this context file, or - for standard output. If the file exists, use its
+        /// password
         #[arg(long, value_name = "FILE")]
         save: Option<PathBuf>,
     },
@@ -73,7 +74,6 @@ pub(crate) enum UserCommand {
 #[derive(Debug, Args)]
 pub(crate) struct AddUserArgs {
     /// User name
-    #[arg(value_parser = parse_user_name)]
     name: String,
     /// Comma-separated roles to grant. The root role has full access
     #[arg(long = "role", value_delimiter = ',', value_name = "ROLE,..")]
@@ -81,18 +81,10 @@ pub(crate) struct AddUserArgs {
     /// Allow reading and writing the keys with this prefix, through a role with the user's name. Repeatable
     #[arg(long = "prefix", value_name = "PREFIX")]
     prefixes: Vec<Key>,
-    /// Generate the password, and write it to this context file with the endpoints and the CA. Repeating the command
-    /// keeps the password, and updates the rest
+    /// Generate the password, and write it with the endpoints and the CA to this context file, or - for standard
+    /// output. Repeating the command with the file keeps the password, and updates the rest
     #[arg(long, value_name = "FILE")]
     save: Option<PathBuf>,
-}
-
-fn parse_user_name(text: &str) -> Result<String, &'static str> {
-    match text.contains(':') {
-        // HTTP Basic authentication separates the name from the password with a colon. `[RFC 7617 §2]`
-        true => Err("a name cannot contain a colon"),
-        false => Ok(text.to_owned()),
-    }
 }
 
 #[derive(Debug, Subcommand)]

@@ -13,9 +13,9 @@ use kv_client::protocol::{HelloRefusal, Refusal};
 use kv_client::{Cause, Client, Context, Error, Problem};
 use raft_net::internal::read_pem;
 
-use crate::atomic_file::AtomicFile;
 use crate::exit::Usage;
 use crate::options::{Global, parse_endpoint};
+use crate::output_file::{OutputFile, is_stdout};
 use crate::{clients, output};
 
 pub(crate) fn is_requested(args: &[OsString]) -> bool {
@@ -90,8 +90,12 @@ async fn save(client: &Client, global: &Global, user: &str, path: &Path) -> Resu
         endpoints.clone_from(&global.endpoints);
     }
     let ca = global.tls.tls_ca.as_deref().map(read_certificates).transpose()?;
+    ensure!(
+        ca.as_ref().is_none_or(|ca| !ca.is_empty()),
+        Usage("--save reads --tls-ca a second time, which a pipe does not allow: name a file")
+    );
     let mut context = Context::generate(endpoints, user.to_owned(), ca);
-    if path.exists() {
+    if is_saved(path) {
         let earlier = Context::read(path)?;
         let shares_endpoint = earlier.endpoints.iter().any(|address| context.endpoints.contains(address));
         let shares_ca = earlier.ca.is_some() && earlier.ca == context.ca;
@@ -111,12 +115,16 @@ async fn save(client: &Client, global: &Global, user: &str, path: &Path) -> Resu
         context.password = earlier.password;
     }
     let write = || {
-        let mut file = AtomicFile::create(path)?;
+        let mut file = OutputFile::create(path)?;
         file.write_all(context.to_toml().as_bytes())?;
         file.finish()
     };
     write().with_context(|| format!("cannot write {}", path.display()))?;
     Ok(context)
+}
+
+fn is_saved(path: &Path) -> bool {
+    !is_stdout(path) && path.exists()
 }
 
 /// Omits all other sections, because the file may also hold the CA's key, as `kvd.toml` does.
@@ -133,7 +141,7 @@ pub(super) async fn add_user(client: &Client, global: &Global, name: &str, path:
         let options = format!(" --save {}", shell_bytes(path.as_os_str().as_bytes()));
         format!("{} {}", global.subcommand("user passwd"), shell_operand(name, &options))
     };
-    if exists && !path.exists() {
+    if exists && !is_saved(path) {
         bail!(
             "the user {name:?} exists, and its password is not known here. To replace it, run {}",
             set_password()
@@ -180,7 +188,7 @@ pub(super) async fn set_password(client: &Client, global: &Global, name: String,
         access.users.iter().any(|(known, _)| *known == name),
         "the user {name:?} does not exist, or you may not change its password"
     );
-    let existed = path.exists();
+    let existed = is_saved(path);
     let context = save(client, global, &name, path).await?;
     // Without authentication, any password logs in.
     if existed && access.enabled && logs_in(global, &context).await? {
@@ -194,5 +202,8 @@ pub(super) async fn set_password(client: &Client, global: &Global, name: String,
 }
 
 pub(super) fn report(path: &Path) -> Result<()> {
+    if is_stdout(path) {
+        return Ok(());
+    }
     output::message(format_args!("saved {}", printable(&path.to_string_lossy())))
 }

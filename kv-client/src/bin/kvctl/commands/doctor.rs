@@ -17,7 +17,7 @@ use kv_client::internal::escape::printable;
 use kv_client::protocol::{Durations, HelloRefusal, MemberStatus, NodeStatus, Role, times};
 use kv_client::{Client, Expect, NodeError, Problem};
 use serde::Serialize;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::snapshot::locked_out_users;
 use super::upgrade;
@@ -25,7 +25,7 @@ use crate::diagnosis;
 use crate::diagnosis::{
     Reachability, StatusResult, check_auth, credentials_remedy, fetch_statuses, fetch_statuses_directly,
 };
-use crate::exit::Kind;
+use crate::exit::{self, Kind};
 use crate::options::Global;
 use report::Report;
 
@@ -98,12 +98,7 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     let before = fetch_statuses(client, global).await;
     check_auth(&before)?;
     let slow_login = diagnosis::slow_login(&before);
-    let until = Instant::now() + Duration::from_secs(args.seconds);
-    while Instant::now() < until {
-        // Ignore errors: the node statuses will show why writes fail.
-        drop(client.delete_if(PROBE_KEY, Expect::Absent).await);
-        sleep(PROBE_INTERVAL).await;
-    }
+    let mut is_denied = send_test_writes(client, Duration::from_secs(args.seconds)).await;
     let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
     let requested_at = now();
     let after = fetch_statuses_directly(client, global).await;
@@ -142,37 +137,70 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     }
     findings.extend(reported);
     findings.extend(check_nodes(&nodes));
-    findings.extend(check_passwords(global, live_endpoint).await);
+    match check_passwords(global, live_endpoint).await {
+        Ok(finding) => findings.extend(finding),
+        Err(error) => is_denied |= exit::is_denied(&error),
+    }
     let leader = nodes.iter().find(|node| node.after.role == Role::Leader);
     if let Some(leader) = leader {
-        findings.extend(usage::findings(&client.role_usage().await.unwrap_or_default(), &leader.after.store));
+        let roles = client.role_usage().await.map_err(anyhow::Error::from);
+        is_denied |= roles.as_ref().is_err_and(exit::is_denied);
+        findings.extend(usage::findings(&roles.unwrap_or_default(), &leader.after.store));
     }
-    let healthy = findings.is_empty() && leader.is_some();
+    let has_problem = !findings.is_empty() || leader.is_none();
+    let healthy = !has_problem && !is_denied;
     let conclusion = match slow_login {
         _ if healthy => Some(format!("No problem found on {} nodes.", nodes.len())),
-        Some(cause) if has_leader => Some(format!("The measurement is incomplete: {cause}")),
-        _ if has_leader && findings.is_empty() => Some(
-            "The measurement is incomplete: the leader did not respond at its start. Run it again."
-                .to_owned(),
-        ),
-        _ => None,
+        _ if !has_leader => None,
+        _ if is_denied => Some(DENIED.to_owned()),
+        Some(cause) => Some(format!("The measurement is incomplete: {cause}")),
+        None => findings.is_empty().then(|| LEADER_WAS_SILENT.to_owned()),
     };
     Report { healthy, preface, problems: findings, notes, conclusion }.print(global)?;
-    Ok(if healthy { 0 } else { Kind::Other.into() })
+    Ok(match (has_problem, is_denied) {
+        (true, _) => Kind::Other.into(),
+        (false, true) => Kind::NotPermitted.into(),
+        (false, false) => 0,
+    })
+}
+
+const DENIED: &str =
+    "The measurement is incomplete: some checks were denied. Run it as a user with the root role.";
+
+const LEADER_WAS_SILENT: &str =
+    "The measurement is incomplete: the leader did not respond at its start. Run it again.";
+
+/// Returns whether the writes are denied. Other errors are ignored, because the node statuses show why writes fail.
+async fn send_test_writes(client: &Client, duration: Duration) -> bool {
+    let until = Instant::now() + duration;
+    while Instant::now() < until {
+        if client
+            .delete_if(PROBE_KEY, Expect::Absent)
+            .await
+            .is_err_and(|error| exit::is_denied(&error.into()))
+        {
+            // Each further attempt would only add a line to the security log.
+            sleep_until(until).await;
+            return true;
+        }
+        sleep(PROBE_INTERVAL).await;
+    }
+    false
 }
 
 const NOT_READY_REMEDY: &str = "Look up this message in troubleshooting.md.";
 
 /// Reports users whose passwords would stop working after a migration to etcd.
-async fn check_passwords(global: &Global, endpoint: Option<String>) -> Option<Finding> {
-    let users = locked_out_users(global, &endpoint?).await.filter(|users| !users.is_empty())?;
-    Some(Finding {
+async fn check_passwords(global: &Global, endpoint: Option<String>) -> Result<Option<Finding>> {
+    let Some(endpoint) = endpoint else { return Ok(None) };
+    let users = locked_out_users(global, &endpoint).await?;
+    Ok((!users.is_empty()).then(|| Finding {
         node: None,
         problem: format!("the passwords of these users would not work in etcd: {}", users.join(", ")),
         remedy: "etcd accepts only bcrypt hashes, which limit a password to 72 bytes. Set new passwords within that \
              limit with kvctl user passwd."
             .to_owned(),
-    })
+    }))
 }
 
 /// The problems that the nodes report themselves.
@@ -194,8 +222,18 @@ fn reported_problems(statuses: &[StatusResult]) -> Vec<Finding> {
 fn check_reachability(statuses: &[StatusResult], endpoints: &[String]) -> Vec<Finding> {
     let has_indirect_nodes = statuses.iter().any(|node| node.reachability != Reachability::Direct);
     let failed = statuses.iter().filter_map(|node| Some((node, node.status.as_ref().err()?)));
+    let members = diagnosis::most_up_to_date(statuses).map_or(&[][..], |status| &status.members);
+    let listed = Vec::from_iter(
+        members.iter().map(|member| member.client_address.as_str()).filter(|address| !address.is_empty()),
+    );
+    let unlisted_remedy = format!(
+        "If this node was replaced or removed, leave it stopped, and update --endpoints, KV_ENDPOINTS or the context \
+         file: the members are at {}. If the address leads to a member, check the network.",
+        printable(&listed.join(","))
+    );
     let finding = |(node, error): (&StatusResult, &NodeError)| {
         let address = &node.address;
+        let is_unlisted = !listed.is_empty() && !listed.contains(&address.as_str());
         let (problem, remedy) = match &error.problem {
             // If some members are not directly reachable, as behind a port-forward, a member's advertised address may
             // lead to an unrelated node. Then only a mismatch at an explicit endpoint is reported.
@@ -213,6 +251,9 @@ fn check_reachability(statuses: &[StatusResult], endpoints: &[String]) -> Vec<Fi
                 (reason.clone(), NOT_READY_REMEDY)
             }
             _ if node.is_login_slow => ("the login timed out".to_owned(), diagnosis::SLOW_LOGIN_REMEDY),
+            other if is_unlisted && credentials_remedy(error).is_none() => {
+                (format!("is not the address of a member, and does not answer: {other}"), &*unlisted_remedy)
+            }
             other => (
                 format!("does not answer: {other}"),
                 credentials_remedy(error)

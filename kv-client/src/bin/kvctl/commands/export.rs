@@ -8,9 +8,9 @@ use anyhow::{Context, Result};
 use clap::Args;
 use kv_client::{Client, Scan};
 
-use crate::atomic_file::AtomicFile;
 use crate::jsonl::Pair;
 use crate::options::{Global, ReadArgs};
+use crate::output_file::{self, AtomicFile};
 use crate::value::Key;
 use crate::{format, output, progress};
 
@@ -34,7 +34,7 @@ pub(crate) async fn export(client: &Client, global: &Global, args: ExportArgs) -
     let Key(prefix) = args.prefix;
     let total = if prefix.is_empty() { estimate_key_count(client, global).await } else { None };
     let scan = client.clone().with_reads(args.read.options(global)).prefix(&prefix);
-    if args.file.as_os_str() == "-" {
+    if output_file::is_stdout(&args.file) {
         return write_pairs(scan, total, &mut BufWriter::new(io::stdout().lock()), true).await;
     }
     let to_file = async {

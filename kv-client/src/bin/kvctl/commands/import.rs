@@ -17,6 +17,7 @@ use indicatif::ProgressBar;
 use kv_client::command::{Limits, MAX_KEY_BYTES, MAX_VALUE_BYTES, Operation, Transaction};
 use kv_client::protocol::Refusal;
 use kv_client::{Cause, Client, Problem};
+use raft_net::internal::shown_path;
 use tokio::fs::File;
 use tokio::sync::mpsc::Receiver;
 use tokio::task::JoinSet;
@@ -42,7 +43,7 @@ pub(crate) struct ImportArgs {
     /// Input format
     #[arg(long, value_enum, default_value = "jsonl", conflicts_with = "from_etcd")]
     format: InputFormat,
-    /// Store keys and values that look like base64 without decoding them, instead of refusing the input
+    /// Store lines with the fields of etcdctl's pairs as text, instead of refusing them
     #[arg(long, conflicts_with_all = ["from_etcd", "format"])]
     literal: bool,
     #[command(flatten)]
@@ -96,17 +97,20 @@ enum Input {
 }
 
 impl Input {
-    async fn open(global: &Global, path: &Path, format: InputFormat) -> Result<Self> {
+    async fn open(global: &Global, path: &Path, args: &ImportArgs) -> Result<Self> {
+        let ImportArgs { format, literal, .. } = *args;
         if path == Path::new("-") {
             value::check_stdin(global)?;
             return Ok(match format {
-                InputFormat::Jsonl => Self::Lines(PairReader::new(Box::new(tokio::io::stdin()))),
+                InputFormat::Jsonl => Self::Lines(PairReader::new(Box::new(tokio::io::stdin()), literal)),
                 InputFormat::Etcdctl => Self::Etcdctl(etcdctl::stream_pairs(std::io::stdin())),
             });
         }
-        let file = File::open(path).await.with_context(|| path.display().to_string())?;
+        let file = File::open(path)
+            .await
+            .with_context(|| format!("cannot open the input file {}", shown_path(path).display()))?;
         Ok(match format {
-            InputFormat::Jsonl => Self::Lines(PairReader::new(Box::new(file))),
+            InputFormat::Jsonl => Self::Lines(PairReader::new(Box::new(file), literal)),
             InputFormat::Etcdctl => Self::Etcdctl(etcdctl::stream_pairs(file.into_std().await)),
         })
     }
@@ -123,13 +127,13 @@ impl Input {
 pub(crate) async fn import(client: &Client, global: &Global, args: ImportArgs) -> Result<()> {
     let started = Instant::now();
     let path = args.file.as_deref().unwrap_or(Path::new(""));
-    let input = Input::open(global, path, args.format).await?;
+    let input = Input::open(global, path, &args).await?;
     let is_rereadable = path != Path::new("-") && path.is_file();
     let mut spool = (!is_rereadable).then(Spool::new);
     let totals = check(client, input, &args, spool.as_mut()).await.context("nothing was imported")?;
     let mut input = match spool {
         Some(spool) => Input::Spool(spool),
-        None => Input::open(global, path, args.format).await?,
+        None => Input::open(global, path, &args).await?,
     };
     let mut import = Import {
         client,
@@ -186,11 +190,6 @@ async fn check(
             widest = Some(pair);
         }
     }
-    ensure!(
-        args.literal || !matches!(&input, Input::Lines(pairs) if pairs.looks_undecoded()),
-        "the keys and values look like base64: pass the whole output of etcdctl get -w json with --format \
-         etcdctl, or name the fields key_b64 and value_b64. To store the text as it is, add --literal"
-    );
     if let Some(pair) = &widest {
         check_cluster_limit(client, pair).await.with_context(|| format!("{unit} {}", pair.number))?;
     }

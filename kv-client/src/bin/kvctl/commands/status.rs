@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::upgrade::{self, Trial};
-use crate::diagnosis::{self, StatusResult, check_auth, fetch_statuses_directly};
+use crate::diagnosis::{self, StatusResult, check_auth, fetch_statuses_directly, is_denial};
 use crate::exit::Kind;
 use crate::format::{self, Format};
 use crate::options::Global;
@@ -84,14 +84,23 @@ pub(crate) async fn status(client: &Client, global: &Global) -> Result<u8> {
 }
 
 /// Returns the exit code for a cluster with a leader. The code is 0 only if all nodes belong to the
-/// same cluster.
-fn check_same_cluster<'a>(rows: impl Iterator<Item = &'a Row>) -> u8 {
-    let foreign_nodes: Vec<_> = rows.filter(|row| row.is_in_other_cluster()).map(Row::name).collect();
-    if foreign_nodes.is_empty() {
-        return 0;
+/// same cluster, which a node that denies the request has not shown.
+fn check_same_cluster<'a>(rows: impl Iterator<Item = &'a Row> + Clone) -> u8 {
+    let foreign_nodes: Vec<_> = rows.clone().filter(|row| row.is_in_other_cluster()).map(Row::name).collect();
+    if !foreign_nodes.is_empty() {
+        say!("error: these nodes belong to another cluster: {}", printable(&foreign_nodes.join(", ")));
+        return Kind::Other.into();
     }
-    say!("error: these nodes belong to another cluster: {}", printable(&foreign_nodes.join(", ")));
-    Kind::Other.into()
+    let denied: Vec<_> =
+        rows.filter(|row| row.status.as_ref().is_err_and(is_denial)).map(Row::name).collect();
+    if !denied.is_empty() {
+        say!(
+            "error: these nodes deny the login, so they were not checked: {}",
+            printable(&denied.join(", "))
+        );
+        return Kind::NotPermitted.into();
+    }
+    0
 }
 
 /// Creates one row for each node, sorted by name. A node with several addresses gets one row. Nodes

@@ -94,7 +94,7 @@ pub(crate) async fn watch(client: &Client, output: Option<Format>, args: WatchAr
         watch = watch.only_deletes();
     }
     if let Some(command) = args.exec {
-        if args.stdin_only && command.to_string_lossy().contains("KV_VALUE") {
+        if args.stdin_only && expands_unset_value(&command.to_string_lossy()) {
             return Err(
                 Usage("--stdin-only leaves KV_VALUE unset: read the value from standard input").into()
             );
@@ -211,6 +211,14 @@ impl Exec {
         }
         Ok(())
     }
+}
+
+/// Whether every mention of `KV_VALUE` is a plain expansion, so that nothing sets it or gives it a default.
+fn expands_unset_value(command: &str) -> bool {
+    let command = command.replace("${KV_VALUE}", "$KV_VALUE ").replace('$', " $");
+    let words =
+        command.split(|character: char| !(character.is_alphanumeric() || matches!(character, '_' | '$')));
+    words.clone().any(|word| word == "$KV_VALUE") && words.clone().all(|word| word != "KV_VALUE")
 }
 
 fn value_of(change: &Change) -> &[u8] {

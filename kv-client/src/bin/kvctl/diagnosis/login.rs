@@ -1,8 +1,9 @@
-//! Tells a slow login from a hung node. Both are silent during the handshake, which includes the password
-//! check, but only a hung node also ignores a client that sends no password.
+//! Tells a slow login from a hung node, and from a node that waits for its cluster. All are silent during the handshake,
+//! which includes the password check, but a client that sends no password sees the difference.
 
-use kv_client::Problem;
 use kv_client::internal::escape::printable;
+use kv_client::protocol::HelloRefusal;
+use kv_client::{NodeError, Problem};
 use tokio::task::JoinSet;
 
 use super::StatusResult;
@@ -22,16 +23,27 @@ pub(crate) fn slow_login(nodes: &[StatusResult]) -> Option<String> {
     nodes.iter().find(|node| node.is_login_slow).map(|node| describe(&node.address))
 }
 
-/// Sets [`StatusResult::is_login_slow`].
+/// Sets [`StatusResult::is_login_slow`], or replaces a timeout with its cause.
 pub(super) async fn mark_slow_logins(global: &Global, nodes: &mut [StatusResult]) {
     let mut probes = JoinSet::new();
     for (index, node) in nodes.iter().enumerate().filter(|(_, node)| may_be_slow_login(node)) {
         let global = global.clone();
         let address = node.address.clone();
-        probes.spawn(async move { (index, responds_without_password(&global, &address).await) });
+        probes.spawn(async move { (index, probe_without_password(&global, &address).await) });
     }
-    for (index, responds) in probes.join_all().await {
-        nodes[index].is_login_slow = responds;
+    for (index, probe) in probes.join_all().await {
+        let node = &mut nodes[index];
+        match probe {
+            Probe::Silent => {}
+            Probe::Responds => node.is_login_slow = true,
+            Probe::HasNoCluster { name } => {
+                let reason =
+                    "it belongs to no cluster yet, so it has no users. Its log says what it waits for"
+                        .to_owned();
+                let problem = Problem::HelloRefused(HelloRefusal::NotReady { name, reason });
+                node.status = Err(NodeError { address: node.address.clone(), problem });
+            }
+        }
     }
 }
 
@@ -40,17 +52,30 @@ fn may_be_slow_login(node: &StatusResult) -> bool {
     has_timed_out(node) || node.status.as_ref().is_err_and(|error| matches!(error.problem, Problem::Closed))
 }
 
-/// Whether the command uses a password, and the node responds once it is left out. A refusal is a response.
-pub(super) async fn responds_without_password(global: &Global, address: &str) -> bool {
+/// How a node treats a client without a password.
+#[derive(PartialEq, Eq)]
+pub(super) enum Probe {
+    /// The node does not respond, or the command uses no password anyway.
+    Silent,
+    /// A refusal is a response too.
+    Responds,
+    HasNoCluster {
+        name: String,
+    },
+}
+
+pub(super) async fn probe_without_password(global: &Global, address: &str) -> Probe {
     if global.login.credentials.is_none() {
-        return false;
+        return Probe::Silent;
     }
-    let mut anonymous = global.clone();
-    anonymous.login.credentials = None;
-    anonymous.timeout = MIN_GRACE;
-    let Ok(client) = clients::connect(&anonymous, false) else { return false };
-    match client.status(address).await {
-        Ok(_) => true,
-        Err(error) => matches!(error.problem, Problem::Refused(_)),
+    let Ok(client) = clients::anonymous(global) else { return Probe::Silent };
+    let client = client.with_deadline(MIN_GRACE);
+    match client.identify(address).await {
+        Ok(node) if node.cluster_id.is_none() => Probe::HasNoCluster { name: node.name },
+        Ok(_) => match client.status(address).await {
+            Ok(_) | Err(NodeError { problem: Problem::Refused(_), .. }) => Probe::Responds,
+            Err(_) => Probe::Silent,
+        },
+        Err(_) => Probe::Silent,
     }
 }

@@ -197,6 +197,7 @@ async fn relayed_statuses(global: &Global, nodes: &[StatusResult]) -> Option<Vec
         pages::json::<Page>(global, address, "/ui/cluster"),
     )
     .await
-    .ok()??;
+    .ok()?
+    .ok()?;
     Some(page.members.into_iter().filter_map(|member| member.status).collect())
 }

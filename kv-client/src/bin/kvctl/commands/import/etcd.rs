@@ -24,6 +24,7 @@ use futures_util::future::join_all;
 use kv_client::command::{Delete, Keys, Operation, Put, RangeQuery, Transaction};
 use kv_client::etcd::mvccpb::event::EventType;
 use kv_client::etcd::mvccpb::{Event, KeyValue};
+use kv_client::internal::undo::is_lock;
 use kv_client::{Client, Error, Rejection};
 use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, interval};
@@ -40,7 +41,7 @@ use source::Source;
 const MAX_BATCH_CHANGES: usize = 100;
 const MAX_BATCH_BYTES: usize = 1 << 20;
 
-/// The largest value that a lock or election key is assumed to have; see [`is_candidate`].
+/// The largest value that a lock or election key with an unknown kind of name is assumed to have; see [`is_candidate`].
 const MAX_CANDIDATE_BYTES: usize = 4 << 10;
 
 /// How often to check for leases that no longer exist in etcd.
@@ -82,7 +83,7 @@ pub(crate) struct EtcdArgs {
     /// Private key (PEM) for --from-cert
     #[arg(long, value_name = "FILE", requires = "from_cert")]
     from_key: Option<PathBuf>,
-    /// etcd user name. Put the password in the KV_ETCD_PASSWORD environment variable
+    /// etcd user name, which needs the root role for --keep-revisions. Put the password in the KV_ETCD_PASSWORD environment variable
     #[arg(long, value_name = "NAME", requires = "from_etcd")]
     from_user: Option<String>,
 }
@@ -151,7 +152,7 @@ async fn start<'a>(client: &'a Client, global: &Global, args: EtcdArgs) -> Resul
 
 /// Refuses to copy keys that etcd protects into a cluster where anyone could read them.
 async fn check_protection(source: &mut Source, client: &Client, global: &Global) -> Result<()> {
-    let has_auth = source.has_auth().await;
+    let has_auth = source.has_auth().await?;
     let loses_mutual_tls = source.uses_certificate() && global.tls.tls_cert.is_none();
     if !(has_auth || loses_mutual_tls) || client.access().await?.enabled {
         return Ok(());
@@ -398,9 +399,10 @@ async fn compare(source: &mut Source, client: &Client, revision: i64, with_revis
 /// Whether a key may be a *candidate*: a key with which a client competes for a lock or an election. The
 /// candidate with the lowest create revision wins. To preserve that order, the import writes competing
 /// candidates in separate transactions. Client libraries name these keys differently, so any key with a lease
-/// and a short value counts as a candidate.
+/// and a short value counts as a candidate too.
 fn is_candidate(pair: &KeyValue) -> bool {
-    pair.lease != 0 && pair.value.len() <= MAX_CANDIDATE_BYTES
+    is_lock(&pair.key, pair.lease.cast_unsigned())
+        || (pair.lease != 0 && pair.value.len() <= MAX_CANDIDATE_BYTES)
 }
 
 /// Whether two keys may be candidates for the same lock or election.

@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use base64::prelude::{BASE64_STANDARD, Engine};
 use kv_client::internal::input::text::checked;
 use tokio::io::{AsyncRead, BufReader};
 
@@ -23,26 +22,18 @@ pub(super) struct PairReader {
     parsed: VecDeque<Entry>,
     /// The number of the current line, starting from 1.
     number: u64,
-    has_etcdctl_pair: bool,
-    /// Whether every pair so far is base64 with a key that decodes to text, as an ordinary word rarely does. `None`
-    /// before the first pair.
-    is_all_base64: Option<bool>,
+    /// Whether to store a pair with the fields of etcdctl as it is.
+    is_literal: bool,
 }
 
 impl PairReader {
-    pub(super) fn new(input: Box<dyn AsyncRead + Unpin>) -> Self {
+    pub(super) fn new(input: Box<dyn AsyncRead + Unpin>, is_literal: bool) -> Self {
         Self {
             lines: Lines::new(BufReader::with_capacity(READ_BUFFER_BYTES, input)),
             parsed: VecDeque::new(),
             number: 0,
-            has_etcdctl_pair: false,
-            is_all_base64: None,
+            is_literal,
         }
-    }
-
-    /// Whether the text that was read so far appears to be base64 that should have been decoded.
-    pub(super) fn looks_undecoded(&self) -> bool {
-        self.has_etcdctl_pair || self.is_all_base64 == Some(true)
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<Pair>> {
@@ -54,9 +45,13 @@ impl PairReader {
             }
         }
         let Some(entry) = self.parsed.pop_front() else { return Ok(None) };
-        self.has_etcdctl_pair |= entry.may_be_base64 && entry.has_etcdctl_fields;
-        let is_base64 = entry.may_be_base64 && decodes_to_text(&entry.key);
-        self.is_all_base64 = Some(is_base64 && self.is_all_base64.unwrap_or(true));
+        ensure!(
+            self.is_literal || !entry.has_etcdctl_fields,
+            "line {}: the pair has the fields of etcdctl, which writes keys and values in base64: pass the whole output \
+             of etcdctl get -w json with --format etcdctl, or name the fields key_b64 and value_b64. To store the text \
+             as it is, add --literal",
+            self.number
+        );
         Ok(Some(Pair { number: self.number, key: entry.key, value: entry.value, is_leased: entry.is_leased }))
     }
 
@@ -73,11 +68,6 @@ impl PairReader {
         }
         Ok(!line.is_empty())
     }
-}
-
-fn decodes_to_text(base64: &[u8]) -> bool {
-    let Ok(bytes) = BASE64_STANDARD.decode(base64) else { return false };
-    str::from_utf8(&bytes).is_ok_and(|text| !text.contains(char::is_control))
 }
 
 /// Replaces a parse error with a more helpful one if the input has the wrong encoding or JSON layout.

@@ -12,6 +12,8 @@ use kv_client::protocol::{
 use kv_client::{Client, NodeError, Problem};
 
 use super::{Force, Roster, WaitArgs, apply_changes, is_leaving, parse_id, print_outcome, wait};
+use crate::diagnosis::is_denial;
+use crate::exit::Kind;
 use crate::options::Global;
 
 /// How long to wait for a newly started node to respond.
@@ -329,6 +331,10 @@ impl NewNode {
                 let (found, expected) = (format!("{found:032x}"), format!("{expected:032x}"));
                 return Err(AddError::ClusterMismatch { client: self.client, found, expected }.into());
             }
+            (Err(error), _) if is_denial(&error) => {
+                let message = format!("cannot check the node at {}: {}", self.client, error.problem);
+                return Err(Kind::NotPermitted.error(message));
+            }
             (Err(NodeError { problem, .. }), Some(id)) if self.must_respond => {
                 return Err(
                     AddError::UnreachableVoter { client: self.client, id: id.clone(), problem }.into()
@@ -364,9 +370,7 @@ impl NewNode {
         global: &Global,
         roster: &Roster,
     ) -> Result<NodeStatus, NodeError> {
-        let mut without_login = global.clone();
-        without_login.login.credentials = None;
-        let anonymous = &crate::clients::connect(&without_login, false).unwrap_or_else(|_| client.clone());
+        let anonymous = &crate::clients::anonymous(global).unwrap_or_else(|_| client.clone());
         // A new node has no users yet, so it reports its status without a login.
         let client = if client.withholds_password_from(&self.client) { anonymous } else { client };
         let deadline = Instant::now() + STARTUP_TIMEOUT.max(global.grace()).min(global.timeout);
@@ -377,8 +381,12 @@ impl NewNode {
                 {
                     tokio::time::sleep(STARTUP_TIMEOUT / 20).await;
                 }
-                // A new node with an initial root password reveals only its name and id until it is a member.
-                Err(NodeError { problem: Problem::HelloRefused(HelloRefusal::NotReady { .. }), .. }) => {
+                // A new node with an initial root password reveals only its name and id until it is a member. So
+                // does a node that denies the login, which may belong to another cluster.
+                Err(error)
+                    if is_denial(&error)
+                        || matches!(error.problem, Problem::HelloRefused(HelloRefusal::NotReady { .. })) =>
+                {
                     let welcome = anonymous.identify(&self.client).await?;
                     return Ok(NodeStatus {
                         cluster_id: welcome.cluster_id.map(|id| format!("{id:032x}")),

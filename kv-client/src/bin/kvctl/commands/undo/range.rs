@@ -109,7 +109,7 @@ struct Run<'a> {
     deletes: LaterDeletes<'a>,
     report: Report<'a>,
     total: u64,
-    /// The keys that are locks now, or were at the restore point. A step records only the earlier lease.
+    /// The keys that were locks at the restore point, or that another lease holds now.
     locks: HashSet<Bytes>,
     /// Whether a deleted Kubernetes object comes back. A revert does not concern the garbage collector.
     restores_objects: bool,
@@ -142,7 +142,7 @@ impl Run<'_> {
         let mut next = Some(first);
         while let Some(mut step) = next {
             let meta = seek(&mut current, &step.key).await?;
-            if is_lock(&step.key, step.lease) || meta.is_some_and(|meta| is_lock(&step.key, meta.lease)) {
+            if is_lock(&step.key, step.lease) || is_held_by_another_lease(&step, meta) {
                 self.locks.insert(step.key.clone());
             }
             if meta.map_or(0, |meta| meta.mod_revision) != step.mod_revision {
@@ -310,6 +310,12 @@ async fn seek(cursor: &mut Cursor, key: &[u8]) -> Result<Option<KeyMeta>> {
         cursor.advance().await?;
     }
     Ok(cursor.record.as_ref().filter(|record| record.key == key).map(|record| record.meta))
+}
+
+/// Any key can serve as a lock, as Patroni's leader key does. Its holder has not released it, so the undo must not take
+/// it away. The lease is live, because the end of a lease deletes its keys.
+fn is_held_by_another_lease(step: &Step, current: Option<KeyMeta>) -> bool {
+    current.is_some_and(|meta| meta.lease != 0 && meta.lease != step.lease)
 }
 
 fn is_kubernetes(step: &Step) -> bool {

@@ -19,8 +19,9 @@ use tokio::time::{Instant, sleep_until};
 
 use super::leases::{Leases, run_batched};
 use super::replay::{self, Change, check_revision};
-use super::source::Source;
+use super::source::{AuthStatus, Source};
 use super::{EtcdArgs, LEASE_CHECK_INTERVAL, MAX_BATCH_BYTES, RESTORE_REMEDY, check_protection, compare};
+use crate::exit::Kind;
 use crate::options::Global;
 use crate::output;
 use crate::signals::Signals;
@@ -228,10 +229,26 @@ impl<'a> Replayer<'a> {
 /// Fails if etcd's users or roles have changed since the snapshot, because a watch does not report such changes. The
 /// new cluster would still admit a deleted user.
 async fn check_same_access(source: &mut Source, client: &Client) -> Result<()> {
-    let Ok(theirs) = source.auth_status().await else { return Ok(()) };
+    const NEEDS_ROOT: &str =
+        "cannot check whether etcd's users or roles have changed: give --from-user a user with the root role";
     let ours = client.access().await?;
+    let is_same = match source.auth_status().await? {
+        AuthStatus::Known(theirs) => {
+            ours.enabled == theirs.enabled && ours.revision + 1 == theirs.auth_revision
+        }
+        AuthStatus::Denied => return Err(Kind::NotPermitted.error(NEEDS_ROOT)),
+        AuthStatus::Unsupported => {
+            let theirs = source.users().await.context(NEEDS_ROOT)?;
+            if ours.enabled {
+                say!(
+                    "warning: etcd 3.4 does not report changed passwords or permissions: repeat any in the new cluster"
+                );
+            }
+            ours.users == theirs
+        }
+    };
     ensure!(
-        ours.enabled == theirs.enabled && ours.revision + 1 == theirs.auth_revision,
+        is_same,
         "users or roles have changed since the snapshot: repeat these changes in the new cluster and \
          {RESUME_REMEDY}, or {RESTORE_REMEDY}"
     );

@@ -9,9 +9,10 @@ use anyhow::{Context, Result, bail};
 use futures_util::future::try_join_all;
 use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
 use kv_client::etcd::etcdserverpb::{
-    AuthStatusRequest, AuthStatusResponse, AuthenticateRequest, AuthenticateResponse, LeaseLeasesRequest,
-    LeaseLeasesResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse,
-    WatchCreateRequest, WatchRequest, WatchResponse,
+    AuthStatusRequest, AuthStatusResponse, AuthUserGetRequest, AuthUserGetResponse, AuthUserListRequest,
+    AuthUserListResponse, AuthenticateRequest, AuthenticateResponse, LeaseLeasesRequest, LeaseLeasesResponse,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse, WatchCreateRequest,
+    WatchRequest, WatchResponse,
 };
 use kv_client::etcd::mvccpb::Event;
 use kv_client::grpc::{Call, Grpc, GrpcError};
@@ -43,6 +44,15 @@ const PAGE_KEYS: i64 = 1000;
 
 /// etcd's marker for an unbounded side of a range: from the first key, or through the last key.
 const UNBOUNDED: &[u8] = b"\0";
+
+/// What etcd reveals about its authentication.
+pub(super) enum AuthStatus {
+    Known(AuthStatusResponse),
+    /// The import's user lacks the root role.
+    Denied,
+    /// etcd is older than 3.5.
+    Unsupported,
+}
 
 pub(super) struct Source {
     args: EtcdArgs,
@@ -155,21 +165,41 @@ impl Source {
         Ok(ttls)
     }
 
-    /// Fails if permission is denied, or if etcd is older than 3.5.
-    pub(super) async fn auth_status(&mut self) -> Result<AuthStatusResponse> {
-        self.call("etcdserverpb.Auth/AuthStatus", &AuthStatusRequest {}).await
+    pub(super) async fn auth_status(&mut self) -> Result<AuthStatus> {
+        const PERMISSION_DENIED: u16 = 7;
+        const UNIMPLEMENTED: u16 = 12;
+        match self.call("etcdserverpb.Auth/AuthStatus", &AuthStatusRequest {}).await {
+            Ok(status) => Ok(AuthStatus::Known(status)),
+            Err(error) => match error.downcast_ref() {
+                Some(GrpcError::Status { code: PERMISSION_DENIED, .. }) => Ok(AuthStatus::Denied),
+                Some(GrpcError::Status { code: UNIMPLEMENTED, .. }) => Ok(AuthStatus::Unsupported),
+                _ => Err(error),
+            },
+        }
     }
 
     /// Whether authentication is enabled. If etcd does not say, a denial or a successful login shows it.
-    pub(super) async fn has_auth(&mut self) -> bool {
-        const PERMISSION_DENIED: u16 = 7;
-        match self.auth_status().await {
-            Ok(status) => status.enabled,
-            Err(error) => {
-                matches!(error.downcast_ref(), Some(GrpcError::Status { code: PERMISSION_DENIED, .. }))
-                    || self.args.from_user.is_some()
-            }
+    pub(super) async fn has_auth(&mut self) -> Result<bool> {
+        Ok(match self.auth_status().await? {
+            AuthStatus::Known(status) => status.enabled,
+            AuthStatus::Denied => true,
+            AuthStatus::Unsupported => self.args.from_user.is_some(),
+        })
+    }
+
+    /// Returns the users with their roles, both in ascending order.
+    pub(super) async fn users(&mut self) -> Result<Vec<(String, Vec<String>)>> {
+        let list: AuthUserListResponse =
+            self.call("etcdserverpb.Auth/UserList", &AuthUserListRequest {}).await?;
+        let mut users = Vec::new();
+        for name in list.users {
+            let request = AuthUserGetRequest { name: name.clone() };
+            let mut user: AuthUserGetResponse = self.call("etcdserverpb.Auth/UserGet", &request).await?;
+            user.roles.sort();
+            users.push((name, user.roles));
         }
+        users.sort();
+        Ok(users)
     }
 
     pub(super) const fn uses_certificate(&self) -> bool {
