@@ -201,7 +201,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Possible split brain. Another cluster expects a member at {{ $labels.instance }}, or was recovered from one of this cluster's learners.
+          summary: Possible split brain. Another cluster expects a member at {{ $labels.instance }}, or was restored or recovered beside it.
           runbook: troubleshooting.md#a-copy-or-a-second-cluster-runs
           remedy: >-
             Run kvctl doctor to identify both clusters. If the node lost its data directory and bootstrapped an empty

@@ -15,9 +15,10 @@ mod transport;
 
 #[cfg(feature = "transport")]
 pub use transport::{
-    BackoffBounds, ConnectionError, Dialer, ExtraOptions, ForeignCaller, Greeting, KnownAddresses,
-    LaneBounds, Lineage, Local, NetTransport, Options, PeerConnectors, PeerStatistics, PeerStream, Peers,
-    RefusedCopy, Statistics, StatisticsByPeer, answer_greetings, codec, greet, handshake, open_stream,
+    BackoffBounds, ConnectionError, Dialer, ExtraOptions, ForeignCaller, Greeting, GreetingObserver,
+    KnownAddresses, LaneBounds, Lineage, Local, NetTransport, Options, PeerConnectors, PeerStatistics,
+    PeerStream, Peers, RefusedCopy, Statistics, StatisticsByPeer, answer_greetings, codec, greet, handshake,
+    open_stream,
 };
 
 #[cfg(feature = "tls")]

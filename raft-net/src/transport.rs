@@ -46,7 +46,7 @@ pub use handshake::Local;
 pub use lane_queue::LaneBounds;
 pub use lineage::Lineage;
 pub use net_transport::NetTransport;
-pub use options::{ExtraOptions, Options, PeerConnectors};
+pub use options::{ExtraOptions, GreetingObserver, Options, PeerConnectors};
 pub use peer_stream::PeerStream;
 pub use peers::{ForeignCaller, Peers};
 pub use statistics::{PeerStatistics, Statistics, StatisticsByPeer};

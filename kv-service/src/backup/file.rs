@@ -9,13 +9,13 @@ use kv_client::internal::escape::printable;
 
 use super::etcd::directory::EtcdDirectory;
 use super::etcd::read as etcd;
-use super::revision_floor::RevisionFloor;
 use super::{BackupError, RestoreOptions, data_dir};
 use crate::backup::format::{self, ReadError};
 use crate::config::time;
 use crate::memory::{self, Allowance, Shortage};
 use crate::node::layout::{self, Contents};
 use crate::store::journal::HistoryPoint;
+use crate::store::revision_clock::RevisionFloor;
 use crate::store::{Keep, Loaded, Store, Summary};
 use crate::tasks::retention;
 

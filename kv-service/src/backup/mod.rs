@@ -11,7 +11,6 @@ mod file;
 pub(crate) mod format;
 mod options;
 mod restore;
-mod revision_floor;
 pub(crate) mod salvage;
 pub(crate) mod sending;
 #[cfg(test)]
@@ -32,7 +31,6 @@ pub use options::RestoreOptions;
 #[cfg(all(test, tokio_unstable, feature = "slow-tests"))]
 pub(crate) use restore::restored_state;
 pub use restore::{NewNode, restore};
-pub(crate) use revision_floor::clock_behind_warning;
 
 /// Why a backup cannot be used.
 #[derive(Debug, thiserror::Error)]

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::config::Setup;
 use crate::store::MAX_REVISION_OR_INDEX;
 
 /// The options of [`restore`](super::restore()).
@@ -26,6 +27,8 @@ pub struct RestoreOptions {
     /// Whether a kvd backup keeps its revisions and history, as an etcd snapshot always does. Revisions and fencing tokens
     /// then repeat, unless the old cluster took no write after the backup.
     pub keep_revisions: bool,
+    /// Shapes the printed commands.
+    pub(crate) setup: Setup,
     /// Whether the data comes from a cluster that has just served on these machines, rather than from a backup.
     pub(crate) is_takeover: bool,
 }

@@ -3,26 +3,28 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use kv_client::internal::escape::{printable, shell_option};
+use kv_client::internal::escape::printable;
 use raft_core::configuration::{Member, MemberRole};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{ClusterId, EntryId, LogIndex, Term};
 use raft_log::LogOptions;
 
-use super::revision_floor::clock_behind_warning;
 use super::{Backup, BackupError, RestoreOptions};
 use crate::INITIAL_CLUSTER_VERSION;
+use crate::config::Setup;
+use crate::membership::first_revision::clock_behind_warning;
 use crate::membership::restored::{Seed, write_state};
 use crate::memory::Allowance;
 use crate::node::data_dir::populate::{PopulateError, populate, write_single_node_cluster};
-use crate::node::data_dir::{DataDirectory, FlagMarker};
+use crate::node::data_dir::{DataDirectory, FlagMarker, SmallFile};
 use crate::node::layout::{self, Contents};
+use crate::store::revision_clock::RevisionFloor;
 use crate::store::wall_clock::system_ms;
-use crate::store::{MIN_BUMP, Stats, Store, VERSION_5, revision_clock};
+use crate::store::{MAX_REVISION_OR_INDEX, Stats, Store, VERSION_5};
 use crate::tasks::retention::used_bytes;
 
-pub(super) const OLD_CLUSTER_WARNING: &str =
-    "Make sure that no node of the old cluster is still running, or clients could still connect to it.";
+pub(super) const OLD_CLUSTER_WARNING: &str = "Make sure that no node of the old cluster is still running, or \
+    clients could still connect to it. Only a drill, at other addresses, may run beside it.";
 
 /// The Raft term in which the restored cluster starts.
 const TERM: Term = Term(1);
@@ -40,7 +42,7 @@ pub struct NewNode {
     pub client_address: String,
 }
 
-/// The new cluster. Its `Display` output contains instructions for the operator.
+/// The new cluster.
 #[derive(Clone, Debug)]
 pub(super) struct Restored {
     /// The only member.
@@ -61,34 +63,35 @@ pub fn restore(
     node: &NewNode,
     options: &RestoreOptions,
 ) -> Result<impl fmt::Display + use<>, BackupError> {
-    let mut text = describe_source(&backup, options);
+    let floor = revision_floor(&backup, options);
+    let mut text = describe_source(&backup, floor);
     if options.keep_revisions && backup.origin.is_some() {
         let reason = "--keep-revisions does not apply to a continuous backup: remove it".to_owned();
         return Err(BackupError::Options { reason });
     }
-    let has_fixed_bump = backup.origin.is_none()
-        && options.initial_cluster.len() > 1
-        && !options.keeps_revisions(backup.is_from_etcd);
     let options = &bump_past_used_revisions(&backup, options);
     let checked = options.check(&node.name, &node.peer_address, backup.store.stats().revision);
     checked.map_err(|reason| BackupError::Options { reason })?;
-    let keeps_revisions = options.keeps_revisions(backup.is_from_etcd);
+    if options.initial_cluster.len() > 1
+        && floor.is_some_and(|floor| floor.first_revision(system_ms()) > MAX_REVISION_OR_INDEX)
+    {
+        let reason = "the backup's revision is too high for a new one: use --keep-revisions".to_owned();
+        return Err(BackupError::Options { reason });
+    }
     // A backup with an older cluster version may come from an upgrade that can still be rolled back, so keep a layout
     // that the previous release can open.
     let use_member_dir =
         options.nests && (backup.is_from_etcd || backup.store.cluster_version() >= VERSION_5);
     let saved_revision = backup.store.stats().revision;
-    let store = prepare(backup, options);
+    let store = prepare(backup, options, system_ms());
     reserve_memory(&store, &node.dir)?;
     let Stats { keys, leases, revision, oldest_revision, applied_index, .. } = store.stats();
-    if revision == saved_revision {
+    if floor.is_none() && revision == saved_revision {
         text += &format!(
             "warning: new revisions continue from the backup's revision {revision}. If clients have already seen \
              later revisions, watches will miss changes and fencing tokens will repeat. In that case, restore \
              again into an empty directory with --bump-revision 1000000000 --mark-compacted\n"
         );
-    } else if has_fixed_bump {
-        text += &note_on_fixed_bump(saved_revision);
     }
     let next_step = if options.initial_cluster.len() > 1 {
         let seed = Seed {
@@ -96,6 +99,7 @@ pub fn restore(
             token: Some(options.token.clone()).filter(|token| !token.is_empty()),
             peer_address: node.peer_address.clone(),
             join: options.initial_cluster.iter().map(|(_, address)| address.clone()).collect(),
+            floor,
         };
         create(&node.dir, use_member_dir, options, |directory, staging| {
             write_state(&DataDirectory::lock(staging)?, &log_options(), applied_index, store.freeze())?;
@@ -103,14 +107,21 @@ pub fn restore(
         })?;
         "Restore the same file with the same options on every other member. The cluster forms once all of them are running."
     } else {
-        let restored = create(&node.dir, use_member_dir, options, |_, staging| write(&store, node, staging))?;
-        if !keeps_revisions && options.initial_cluster.is_empty() {
-            return Ok(text + &restored.to_string());
+        let restored = create(&node.dir, use_member_dir, options, |directory, staging| {
+            store_floor(directory, floor)?;
+            write(&store, node, staging)
+        })?;
+        if floor.is_some() && options.initial_cluster.is_empty() {
+            return Ok(text + &restored.instructions(&options.setup));
         }
         "This node is the only member of a new cluster. Start it with the same name and addresses."
     };
+    let revisions = match floor {
+        Some(_) => "from the clock, when the cluster starts".to_owned(),
+        None => format!("{oldest_revision} to {revision}"),
+    };
     text += &format!(
-        "{} is restored in {}.\n\n  keys       {keys}\n  revisions  {oldest_revision} to {revision}\n  \
+        "{} is restored in {}.\n\n  keys       {keys}\n  revisions  {revisions}\n  \
          leases     {leases}\n\n{next_step}\n{OLD_CLUSTER_WARNING}",
         printable(&node.name),
         printable(&node.dir.to_string_lossy())
@@ -119,11 +130,9 @@ pub fn restore(
 }
 
 /// The warnings about the backup and the clock, and the restore point of a continuous backup.
-fn describe_source(backup: &Backup, options: &RestoreOptions) -> String {
-    let clock_warning =
-        min_clock_ms(backup, options).and_then(|needed| clock_behind_warning(system_ms(), needed));
-    let clock_warning = clock_warning
-        .map(|text| format!("{text}. Correct the clock, remove the new directory, and restore again"));
+fn describe_source(backup: &Backup, floor: Option<RevisionFloor>) -> String {
+    let clock_warning = floor.and_then(|floor| clock_behind_warning(system_ms(), floor.earliest_ms));
+    let clock_warning = clock_warning.map(|text| format!("{text}. Correct the clock before the node starts"));
     let mut text: String = backup
         .warnings
         .iter()
@@ -136,71 +145,71 @@ fn describe_source(backup: &Backup, options: &RestoreOptions) -> String {
     text
 }
 
-/// An earlier restore or recovery may have moved the lost cluster past the fixed bump. Names a bump that follows the clock.
-fn note_on_fixed_bump(saved_revision: u64) -> String {
-    let bump = revision_clock::first_revision(saved_revision, system_ms()) - saved_revision;
-    format!(
-        "note: if the cluster was restored or recovered after this file was saved, revisions will repeat. In that case, \
-         restore again on all members with --bump-revision {} --mark-compacted\n",
-        bump + revision_clock::FIXED_BUMP
-    )
-}
-
-/// Sets `bump_revision` where the clock cannot choose the first revision, or where the operator's bump must start from the
-/// highest revision of a continuous backup.
-fn bump_past_used_revisions(backup: &Backup, options: &RestoreOptions) -> RestoreOptions {
-    let saved = backup.store.stats().revision;
-    let highest_used = backup.origin.as_ref().map(|origin| origin.floor.highest_used);
-    let is_alone = options.initial_cluster.len() <= 1;
-    let bump_revision = match (highest_used, options.bump_revision) {
-        (_, 0) if is_alone || options.keeps_revisions(backup.is_from_etcd) => 0,
-        // All members must choose the same revision, so it cannot depend on the time.
-        (None, 0) => revision_clock::FIXED_BUMP,
-        // Round up, in case the backup grows between their restores.
-        (Some(highest), 0) => highest.next_multiple_of(MIN_BUMP) + MIN_BUMP - saved,
-        (Some(highest), bump) => highest.saturating_add(bump) - saved,
-        (None, bump) => bump,
-    };
-    RestoreOptions { bump_revision, ..options.clone() }
-}
-
-/// The earliest plausible current time, or `None` if the new revision does not depend on the clock.
-fn min_clock_ms(backup: &Backup, options: &RestoreOptions) -> Option<u64> {
-    match &backup.origin {
-        _ if options.bump_revision > 0 || options.initial_cluster.len() > 1 => None,
-        Some(origin) => Some(origin.floor.newest_ms),
-        None if options.keeps_revisions(backup.is_from_etcd) => None,
-        None => Some(revision_clock::earliest_ms(backup.store.stats().revision)),
+/// What the new cluster's first revision must pass. `None` if the revisions do not come from the clock.
+fn revision_floor(backup: &Backup, options: &RestoreOptions) -> Option<RevisionFloor> {
+    if options.keeps_revisions(backup.is_from_etcd) {
+        return None;
     }
+    let of_file = || RevisionFloor::of_revision(backup.store.stats().revision);
+    Some(backup.origin.as_ref().map_or_else(of_file, |origin| origin.floor))
+}
+
+/// Leaves the floor for the only member's first start.
+fn store_floor(directory: &DataDirectory, floor: Option<RevisionFloor>) -> Result<(), BackupError> {
+    if floor.is_none() {
+        return Ok(());
+    }
+    directory.side_files().try_store(SmallFile::RestorePending, &floor).map_err(|source| BackupError::Write {
+        doing: "record the restore",
+        path: directory.path().to_owned(),
+        source,
+    })
+}
+
+/// Makes the operator's bump start from the highest revision of a continuous backup.
+fn bump_past_used_revisions(backup: &Backup, options: &RestoreOptions) -> RestoreOptions {
+    let mut options = options.clone();
+    if let Some(origin) = backup.origin.as_ref().filter(|_| options.bump_revision > 0) {
+        let bumped = origin.floor.highest_used.saturating_add(options.bump_revision);
+        options.bump_revision = bumped - backup.store.stats().revision;
+    }
+    options
 }
 
 /// Returns the new cluster's initial state.
-fn prepare(mut backup: Backup, options: &RestoreOptions) -> Store {
+fn prepare(backup: Backup, options: &RestoreOptions, now_ms: u64) -> Store {
+    let floor = revision_floor(&backup, options);
+    let mut store = backup.store;
     if options.without_history {
-        backup.store.compact_to_newest();
+        store.compact_to_newest();
     }
-    let mut store = if options.keeps_revisions(backup.is_from_etcd) {
-        backup.store.continue_in_new_cluster(INITIAL_CLUSTER_VERSION, options.bump_revision);
-        backup.store
-    } else {
-        with_fresh_revision(backup)
-    };
+    match floor {
+        None => store.continue_in_new_cluster(INITIAL_CLUSTER_VERSION, options.bump_revision),
+        // All members must have the same state, so it cannot depend on the time.
+        Some(_) if options.initial_cluster.len() > 1 => {
+            store.continue_in_new_cluster(INITIAL_CLUSTER_VERSION, 0);
+            store.forget_history();
+        }
+        // The log index moves with the clock too, so that two restores share no session id.
+        Some(floor) => {
+            let bump = floor.first_revision(now_ms) - store.stats().revision;
+            store.start_new_cluster(INITIAL_CLUSTER_VERSION, Some(bump));
+        }
+    }
     store.extend_leases(options.hold_leases);
     store
 }
 
-/// Returns the state that [`restore`] writes.
+/// Returns the state and the floor that [`restore`] writes.
 #[cfg(all(test, tokio_unstable, feature = "slow-tests"))]
-pub(crate) fn restored_state(backup: Backup, options: &RestoreOptions) -> Store {
+pub(crate) fn restored_state(
+    backup: Backup,
+    options: &RestoreOptions,
+    now_ms: u64,
+) -> (Store, Option<RevisionFloor>) {
+    let floor = revision_floor(&backup, options);
     let options = bump_past_used_revisions(&backup, options);
-    prepare(backup, &options)
-}
-
-/// Returns the state with a revision that no other cluster has used.
-fn with_fresh_revision(Backup { mut store, origin, .. }: Backup) -> Store {
-    let bump = origin.map(|origin| origin.floor.unique - store.stats().revision);
-    store.start_new_cluster(INITIAL_CLUSTER_VERSION, bump);
-    store
+    (prepare(backup, &options, now_ms), floor)
 }
 
 /// Uses a small segment, since the restored log is empty. The node sizes later segments from its own settings.
@@ -274,27 +283,20 @@ impl From<PopulateError> for BackupError {
     }
 }
 
-impl fmt::Display for Restored {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { member: Member { name, peer_address, client_address, .. }, cluster, stats } = self;
-        let (join, endpoint) = (shell_option("--join", peer_address), shell_option("-e", client_address));
-        let name = printable(name);
+impl Restored {
+    fn instructions(&self, setup: &Setup) -> String {
+        let Self { member, cluster, stats } = self;
         let LogIndex(last) = stats.applied_index;
-        writeln!(
-            f,
-            "{name} is the only member of the new cluster {cluster}.\n\n  \
+        format!(
+            "{} is the only member of the new cluster {cluster}.\n\n  \
              keys       {}\n  \
-             revision   {} (later than all revisions of the old cluster)\n  \
+             revision   {} or later (above all revisions of the old cluster)\n  \
              last entry {last}\n\n\
-             Start it with kvd run and the same settings. Then add the other nodes, one at a time, with an empty data \
-             directory each:\n\n  \
-             kvd run --name NAME --dir DIR --client HOST:PORT --peer HOST:PORT {join} --join-existing\n  \
-             kvctl {endpoint} member add NAME --peer HOST:PORT --client HOST:PORT\n\n\
-             If the nodes run as a service, start that instead of kvd run, after adding join-existing = true to each \
-             other node's config file. With TLS, the nodes and kvctl need their usual certificates. With the \
-             file from kvd init, start the other machines unchanged, and run kvctl member add HOST for each.\n",
-            stats.keys, stats.revision
-        )?;
-        f.write_str(OLD_CLUSTER_WARNING)
+             {}\n{OLD_CLUSTER_WARNING}",
+            printable(&member.name),
+            stats.keys,
+            stats.revision,
+            setup.growth_steps(member, &[])
+        )
     }
 }

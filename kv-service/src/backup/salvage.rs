@@ -21,8 +21,9 @@ use rustix::io::Errno;
 
 use super::data_dir::{ACCESS_HINT, corrupt, lock, newest_snapshot, stored_bytes, unusable};
 use super::restore::{OLD_CLUSTER_WARNING, create, reserve_memory, write};
-use super::{BackupError, NewNode, RestoreOptions, clock_behind_warning};
+use super::{BackupError, NewNode, RestoreOptions};
 use crate::INITIAL_CLUSTER_VERSION;
+use crate::membership::first_revision::clock_behind_warning;
 use crate::memory::Allowance;
 use crate::node::data_dir::{LOG, SNAPSHOTS, SideFiles, SmallFile, recorded_formats};
 use crate::node::layout::{self, Contents};

@@ -259,7 +259,7 @@ fn recover(args: &RecoverArgs, sources: &Sources) -> Outcome {
     let report = survivor.go_on()?;
     match etcd_config {
         Some(_) => writeln!(out, "{}", Outlook(&report).for_etcd())?,
-        None => writeln!(out, "{}", Outlook(&report))?,
+        None => writeln!(out, "{}", Outlook(&report).for_kvd(&sources.setup()))?,
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -134,6 +134,7 @@ fn restore(source: &BackupSource, node: &NodeArgs, args: &RestoreArgs, sources: 
         nests: args.nests,
         without_history: args.without_history,
         keep_revisions: args.keep_revisions,
+        setup: sources.setup(),
         is_takeover: false,
     };
     if args.salvage {

@@ -27,6 +27,7 @@ mod request_limits;
 pub(crate) mod restore_point;
 mod rollback;
 mod settings;
+mod setup;
 mod sources;
 #[cfg(test)]
 mod tests;
@@ -57,5 +58,6 @@ pub(crate) use node_args::NodeArgs;
 pub(crate) use request_limits::RequestLimits;
 pub(crate) use restore_point::RestorePointArgs;
 pub(crate) use rollback::{RollbackConfig, RollbackStep};
+pub(crate) use setup::Setup;
 pub(crate) use sources::{CommandLine, Sources};
 pub(crate) use validation::ConfigError;

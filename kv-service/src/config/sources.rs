@@ -9,14 +9,14 @@ use std::path::PathBuf;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, CommandFactory, FromArgMatches};
-use kv_client::internal::escape::printable;
+use kv_client::internal::escape::{printable, shell_option};
 use kv_client::internal::input::arguments::{innermost, printable_error, with_hint};
 
 use super::etcd::{self, Translation};
 use super::file::ConfigFile;
 use super::metadata::TUNING;
 use super::node_args::Purpose;
-use super::{Cli, Command, Settings, SnapshotCommand, plausibility, usage_error, values};
+use super::{Cli, Command, Settings, Setup, SnapshotCommand, plausibility, usage_error, values};
 
 const PREFLIGHT: &str = "--preflight";
 
@@ -140,6 +140,24 @@ impl Sources {
     /// Whether the command line has etcd flags, as with `kvd etcd`.
     pub(crate) const fn is_etcd(&self) -> bool {
         self.etcd.is_some()
+    }
+
+    pub(crate) fn setup(&self) -> Setup {
+        let flags = innermost(&self.matches);
+        let option = |id: &str| {
+            let value = flags.try_get_raw(id).ok()??.next()?;
+            Some(shell_option(&format!("--{}", id.replace('_', "-")), &value.to_string_lossy()))
+        };
+        let mut overrides = String::new();
+        for id in ["dir", "machine", "name", "client", "peer", "advertise_client", "advertise_peer"] {
+            if let Some(option) = option(id)
+                && flags.value_source(id) == Some(ValueSource::CommandLine)
+            {
+                overrides += &format!(" {option}");
+            }
+        }
+        let has_machines = self.file.as_ref().is_some_and(|file| file.contains("machines"));
+        Setup { config: option("config"), overrides, has_machines }
     }
 
     /// Whether the setting with field name `id` was set explicitly. Only meaningful for settings that have a default.

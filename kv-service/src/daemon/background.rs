@@ -12,9 +12,10 @@ use raft_core::node::NodeHandle;
 use raft_log::Reserve;
 use tokio::time::sleep;
 
-use crate::backup::continuous::Archiver;
+use super::rivals;
+use crate::backup::continuous::{Archiver, BackupHost};
 use crate::node::bootstrap::{
-    BackupSearch, Newcomer, Superseded, SurvivorSearch, WaitReasonSender, join_cluster,
+    BackupSearch, Lookout, Newcomer, RestoreWatch, Superseded, SurvivorSearch, WaitReasonSender, join_cluster,
 };
 use crate::node::data_dir::DataDirectory;
 use crate::node::data_dir::format::follow_cluster_version;
@@ -28,8 +29,9 @@ use crate::tasks::workers::Workers;
 /// How often a long replay of the log reports its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Runs all tasks. Returns only on discovering that disaster recovery rebuilt the cluster without this node.
+/// Runs all tasks. Returns only on discovering that another cluster serves in the place of this node's.
 pub(super) fn run(
+    host: &impl BackupHost,
     service: &Arc<Service>,
     directory: &DataDirectory<impl Fs>,
     log_reserve: Reserve,
@@ -50,10 +52,21 @@ pub(super) fn run(
         remedies: profile.remedies(),
         learner: shared.recovered_learner.clone(),
     };
+    let restore = RestoreWatch {
+        lookout: Lookout::new(&shared.restore, local, connector, rivals::query_cluster),
+        peers: search.peers.clone(),
+        observed: service.observe(),
+        files: files.clone(),
+        system_clock: host.system_clock(),
+        remedies: profile.remedies(),
+        wait_reason: wait_reason.clone(),
+        second_cluster: shared.recovered_learner.clone(),
+    };
     Box::pin(async move {
         tokio::select! {
             biased;
             ended = search.run() => ended,
+            ended = restore.run() => ended,
             never = run_tasks(service, fs, log_reserve, wait_reason, earlier_backup) => never,
         }
     })

@@ -15,7 +15,6 @@ pub(crate) mod embedded;
 mod error;
 mod etcd_dir;
 mod etcd_lines;
-mod first_start;
 mod launch;
 mod migration;
 mod notify;
@@ -25,6 +24,7 @@ mod ports;
 mod preload;
 mod probes;
 pub(crate) mod recovery;
+mod rivals;
 mod self_signed;
 mod signals;
 mod threads;
@@ -251,10 +251,20 @@ impl<F: Fs> Daemon<F> {
         let mut probes = probe_responder(&config, &wait_reason, limits);
         let peer = (&ports.network, &mut *ports.peer);
         let prepare = PreparedNode::prepare(host, &config, &dir, peer, &channels.0, (&wait_reason, &memory));
-        let PreparedNode { directory, opened, local, profile, transport, ancestors, access, preloaded } =
-            probes.during(&mut *ports.client, &mut metrics, prepare).await?;
+        let PreparedNode {
+            directory,
+            opened,
+            local,
+            profile,
+            transport,
+            ancestors,
+            access,
+            restore,
+            preloaded,
+        } = probes.during(&mut *ports.client, &mut metrics, prepare).await?;
         let journal = config.backup.is_some().then(|| new_journal(host, &config, &memory));
         let shared = shared_state(host, &config, journal.as_ref(), (access, &memory), ports.health, workers);
+        let shared = Shared { restore, ..shared };
         let node_parts = NodeParts {
             opened,
             files: directory.side_files(),
@@ -301,7 +311,8 @@ impl<F: Fs> Daemon<F> {
         }));
         let server = new_server(&service, probes.hand_over(ports.client, metrics), limits, config.policy);
         let peers = calls::Server::start(streams, Arc::clone(&service));
-        let background = background::run(&service, &directory, log_reserve, wait_reason, archiver.as_ref());
+        let background =
+            background::run(host, &service, &directory, log_reserve, wait_reason, archiver.as_ref());
         let daemon = Self { node, task, server, stopping, service, background, peers, archiver, directory };
         daemon.await_bootstrap().await
     }
@@ -317,10 +328,7 @@ impl<F: Fs> Daemon<F> {
         let committed = observed.wait_for(|state| state.own_term_committed);
         tokio::select! {
             _ = timeout(LONE_FOUNDER_WAIT + QUIET_START_TIME, committed) => {}
-            superseded = &mut self.background => {
-                let reason = superseded.record(&self.directory, profile.remedies());
-                return Err(StartError::Superseded { dir: self.directory.path().to_owned(), reason });
-            }
+            superseded = &mut self.background => return Err(superseded.into_error(&self.directory, profile.remedies())),
         }
         Ok(self)
     }

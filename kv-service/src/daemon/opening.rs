@@ -5,7 +5,7 @@
 //! 3. Load and verify the newest snapshot, open the log, and check with the other members that this node may still run.
 //! 4. Record the directory's format, and complete a pending recovery.
 //! 5. Finish loading the store, if step 3 could not.
-//! 6. At the first start after a restore, check that no other cluster runs in this node's place.
+//! 6. After a restore that has taken no write, wait until no other cluster runs in this node's place.
 //!
 //! Step 4 is irreversible, so it comes after the checks in step 3. The only changes that step 3 can make are crash repair
 //! and a marker recording that the cluster was recovered without this node.
@@ -23,12 +23,13 @@ use raft_net::connector::{Connector, Listener};
 use super::migration::Migration;
 use super::plan::{Flag, Load, Plan, PlanInputs};
 use super::preload::Preload;
-use super::{StartError, access_file, first_start, recovery};
+use super::{StartError, access_file, recovery, rivals};
+use crate::backup::continuous::BackupHost;
 use crate::config::{Config, MembershipConfig, Url};
 use crate::membership::newcomer::StartingNode;
 use crate::membership::roster::{self, Details};
 use crate::memory::Memory;
-use crate::node::bootstrap::{self, Rules, WaitReasonSender};
+use crate::node::bootstrap::{self, Lookout, Origin, Restore, Rules, WaitLogger, WaitReasonSender};
 use crate::node::data_dir::{DataDirError, DataDirectory, FlagMarker, Opened, Peers};
 use crate::node::network::Network;
 use crate::node::{Host, promise};
@@ -44,6 +45,7 @@ pub(super) struct PreparedNode<F: Fs> {
     /// The clusters that the node belonged to before its recoveries.
     pub(super) ancestors: Vec<ClusterId>,
     pub(super) access: SharedAccess,
+    pub(super) restore: Restore,
     /// The store's state, loaded from the newest snapshot.
     pub(super) preloaded: Option<Preloaded>,
 }
@@ -51,7 +53,7 @@ pub(super) struct PreparedNode<F: Fs> {
 impl<F: Fs> PreparedNode<F> {
     /// May wait indefinitely for other nodes or for memory.
     pub(super) async fn prepare(
-        host: &impl Host<Fs = F>,
+        host: &impl BackupHost<Fs = F>,
         config: &Config,
         data_dir: &Path,
         (network, peer_listener): (&Network, &mut dyn Listener),
@@ -61,7 +63,7 @@ impl<F: Fs> PreparedNode<F> {
         let directory = host.lock(data_dir)?;
         let connector = &network.connector();
         let remedies = config.membership.remedies();
-        first_start::check_refusal(&directory, remedies)?;
+        bootstrap::check_refusal(&directory, remedies)?;
         let plan = plan_and_recover(host, &directory, config, connector).await?;
 
         let Config { log, raft, membership: profile, .. } = config;
@@ -72,6 +74,7 @@ impl<F: Fs> PreparedNode<F> {
             connector,
             listener: &mut *peer_listener,
             wait_reason,
+            system_clock: host.system_clock(),
         };
         starting_node.prepare(|id| local_identity(config, id, None)).await?;
 
@@ -109,13 +112,18 @@ impl<F: Fs> PreparedNode<F> {
         promise::wait_out_previous_lease(&directory.side_files(), &config.raft).await;
         let mut profile = profile.clone();
         profile.has_moved = has_moved(&opened, &local, &profile);
-        let transport = transport_options(config, network);
+        let restore = Restore::load(&directory, &local, members)?;
+        let transport = transport_options(config, network, &restore);
         warn_of_scheme_mismatch(members, local.node_id, transport.addresses_need_certificate);
         let access = access_file::load(directory.side_files(), &opened.recovered, config);
         let preloaded = preload.finish(&directory, &opened, memory, wait_reason).await;
-        first_start::await_turn(&directory, &local, (&**connector, peer_listener), config, wait_reason)
-            .await?;
-        Ok(Self { directory, opened, local, profile, transport, ancestors, access, preloaded })
+        let lookout = Lookout::new(&restore, &local, connector, rivals::query_cluster);
+        let logger = WaitLogger::new(wait_reason, remedies, Origin::Flags);
+        lookout
+            .await_turn(peer_listener, logger)
+            .await
+            .map_err(|rival| rival.into_error(&directory, remedies))?;
+        Ok(Self { directory, opened, local, profile, transport, ancestors, access, restore, preloaded })
     }
 }
 
@@ -156,11 +164,12 @@ fn inspect(directory: &DataDirectory<impl Fs>, config: &Config) -> Result<PlanIn
     })
 }
 
-fn transport_options(config: &Config, network: &Network) -> raft_net::ExtraOptions {
+fn transport_options(config: &Config, network: &Network, restore: &Restore) -> raft_net::ExtraOptions {
     let mut options = raft_net::ExtraOptions::default();
     options.addresses_need_certificate = config.network.advertised().peer.is_encrypted();
     options.connectors.clone_from(&network.per_member);
     options.other_addresses = roster::peer_addresses;
+    options.greetings = Some(Arc::new(restore.clone()));
     options
 }
 

@@ -154,6 +154,8 @@ impl<F: Fs> PreparedRecovery<F> {
         directory: &DataDirectory<F>,
         bump: Option<u64>,
     ) -> Result<Report, RecoverError> {
+        let was_voter =
+            self.opened.configuration().is_none_or(|old| old.quorum().contains(self.opened.node_id));
         let Self { opened, errors, recovery: Recovery { write, report } } = self;
         if let Some(old_cluster) = report.old_cluster {
             directory.add_ancestor(old_cluster)?;
@@ -161,6 +163,10 @@ impl<F: Fs> PreparedRecovery<F> {
         directory.add_recovery(report.new_cluster, bump)?;
         opened.write(write);
         let failed = |reason| RecoverError::Write { path: directory.path().to_owned(), reason };
-        errors.try_iter().next().map_or(Ok(report), |reason| Err(failed(reason)))
+        errors.try_iter().next().map_or(Ok(()), |reason| Err(failed(reason)))?;
+        if !was_voter {
+            directory.await_first_write()?;
+        }
+        Ok(report)
     }
 }

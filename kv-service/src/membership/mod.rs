@@ -2,6 +2,7 @@
 //! forming a cluster from nodes that were restored from the same backup.
 
 mod claim;
+pub(crate) mod first_revision;
 pub(crate) mod newcomer;
 mod profile;
 pub(crate) mod restored;

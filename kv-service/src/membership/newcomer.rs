@@ -11,13 +11,14 @@ use raft_net::connector::{Connector, Listener};
 use raft_net::{Local, answer_greetings};
 
 use super::claim::claim;
-use super::restored::Seed;
+use super::restored::{self, Seed};
 use crate::config::MembershipConfig;
 use crate::node::StartError;
 use crate::node::bootstrap::{
     Contacts, Decision, Directory, Facts, Introduction, Origin, WaitLogger, WaitReasonSender, decide,
 };
 use crate::node::data_dir::{DataDirectory, Peers, error_sinks};
+use crate::store::wall_clock::SystemClock;
 
 pub(crate) struct StartingNode<'a, F: Fs> {
     pub(crate) directory: &'a DataDirectory<F>,
@@ -26,6 +27,7 @@ pub(crate) struct StartingNode<'a, F: Fs> {
     pub(crate) connector: &'a Arc<dyn Connector>,
     pub(crate) listener: &'a mut dyn Listener,
     pub(crate) wait_reason: &'a WaitReasonSender,
+    pub(crate) system_clock: SystemClock,
 }
 
 impl<F: Fs> StartingNode<'_, F> {
@@ -44,7 +46,7 @@ impl<F: Fs> StartingNode<'_, F> {
             return seed.form_cluster(self, local(id)).await;
         }
         let id = match identity {
-            Some((_, Some(_))) => return Ok(()),
+            Some((_, Some(_))) => return restored::choose_first_revision(&self).await,
             // Opening the log persists its random node id. The node identifies itself by that id when it claims a
             // reserved one, so the leader recognises a claim that is retried after a crash.
             _ => directory.open(self.log, &error_sinks().0, Peers::Listed)?.node_id,

@@ -2,7 +2,7 @@
 //!
 //! Each directory starts with the same snapshot, a random node id, and no cluster id. The nodes compare the backup's
 //! digest in their handshakes and bootstrap as [`decide`](crate::node::bootstrap::decide) specifies. The initial
-//! configuration is the first entry after the snapshot. A node that is restored a second time gets a new id, so it is
+//! configuration follows the snapshot and any [`first_revision`]. A node that is restored a second time gets a new id, so it is
 //! not a member of that configuration.
 //!
 //! Invariant (same past): the consensus module starts only after the node knows its cluster. Otherwise any cluster
@@ -18,20 +18,26 @@ use raft_log::LogOptions;
 use raft_net::Local;
 use serde::{Deserialize, Serialize};
 
+use super::first_revision;
 use super::newcomer::StartingNode;
 use super::profile::token_statement;
 use crate::INITIAL_CLUSTER_VERSION;
 use crate::node::StartError;
 use crate::node::bootstrap::{Contacts, Decision, Directory, Introduction, Statement};
 use crate::node::data_dir::populate::{PopulateError, write_first_snapshot};
-use crate::node::data_dir::{DataDirError, DataDirectory, Peers, error_sinks};
+use crate::node::data_dir::{DataDirError, DataDirectory, Opened, Peers, SmallFile, error_sinks};
+use crate::store::revision_clock::RevisionFloor;
 
 /// The term of the snapshot and the initial configuration. This term never has a leader.
 pub(crate) const TERM: Term = Term(1);
 
+/// Begins a seed file of format 2, which has a floor. Format 1 has no number, and cannot begin with these bytes. So a
+/// release that would ignore the floor refuses the file.
+const SEED_FORMAT_2: &[u8] = &[1, 0xff, 2];
+
 /// The contents of the seed file: what a restored node needs to find its peers. The field order is part of the on-disk
 /// format.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Seed {
     /// Identifies the restored state. All members must have the same digest.
     pub(crate) digest: String,
@@ -39,6 +45,9 @@ pub(crate) struct Seed {
     pub(crate) peer_address: String,
     /// The peer addresses of all members, including this node's.
     pub(crate) join: Vec<String>,
+    /// Set if the cluster chooses its first revision.
+    #[serde(skip)]
+    pub(crate) floor: Option<RevisionFloor>,
 }
 
 /// Writes the state into a new directory, as the snapshot of the entry at `index`.
@@ -73,13 +82,69 @@ fn cluster_id_write(cluster_id: ClusterId) -> Write {
     Write { id: WriteId::default().next(), hard_state, ..Write::default() }
 }
 
+/// Whether the consensus module has never run with the restored directory.
+fn is_untouched(opened: &Opened<impl Fs>) -> bool {
+    opened.recovered.last == opened.newest_snapshot().last && opened.recovered.hard_state.current_term == TERM
+}
+
+/// Opens the log, and performs the write that `plan` returns if the directory is untouched.
+async fn write_once<F: Fs>(
+    directory: &DataDirectory<F>,
+    log: LogOptions,
+    plan: impl AsyncFnOnce(LogIndex, u32) -> Result<Write, StartError>,
+) -> Result<(), StartError> {
+    let (sinks, errors) = error_sinks();
+    let opened =
+        directory.run_blocking(move |directory| directory.open(&log, &sinks, Peers::Unknown)).await?;
+    if !is_untouched(&opened) {
+        return Ok(());
+    }
+    let version = opened.configuration().map_or(INITIAL_CLUSTER_VERSION, Configuration::cluster_version);
+    let write = plan(opened.recovered.last.index.next(), version).await?;
+    opened.write(write);
+    let Ok(error) = errors.try_recv() else { return Ok(()) };
+    let reason = format!("{error}; check the disk, and start this node again");
+    Err(StartError::Join { dir: directory.path().to_owned(), reason })
+}
+
+/// Chooses the first revision of a node that was restored as the only member, if that is due.
+pub(super) async fn choose_first_revision(node: &StartingNode<'_, impl Fs>) -> Result<(), StartError> {
+    let files = node.directory.side_files();
+    // A restore that keeps its revisions leaves an empty file.
+    let Ok(Some(Some(floor))) = files.try_load(SmallFile::RestorePending) else { return Ok(()) };
+    let plan = async |index, _version| {
+        let mut block = BlockBuilder::new();
+        first_revision::push_entry(&mut block, floor, (node.system_clock)());
+        let append = block.finish(index, TERM).into_iter().collect();
+        Ok(Write { id: WriteId::default().next(), append, ..Write::default() })
+    };
+    write_once(node.directory, *node.log, plan).await?;
+    // This only saves later starts from opening the log twice.
+    files.update(SmallFile::RestorePending, Some(None::<RevisionFloor>)).await;
+    Ok(())
+}
+
 impl Seed {
+    fn encode(&self) -> Vec<u8> {
+        let encoded = match self.floor {
+            None => postcard::to_stdvec(self),
+            Some(floor) => postcard::to_extend(&(self, floor), SEED_FORMAT_2.to_vec()),
+        };
+        encoded.expect("strings and numbers always serialize")
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let Some(rest) = bytes.strip_prefix(SEED_FORMAT_2) else { return postcard::from_bytes(bytes).ok() };
+        let (seed, floor) = postcard::from_bytes(rest).ok()?;
+        Some(Self { floor: Some(floor), ..seed })
+    }
+
     pub(crate) fn write<F: Fs>(&self, directory: &DataDirectory<F>) -> Result<(), DataDirError> {
-        directory.write_seed(&postcard::to_stdvec(self).expect("strings always serialize"))
+        directory.write_seed(&self.encode())
     }
 
     pub(super) fn read<F: Fs>(directory: &DataDirectory<F>) -> Result<Option<Self>, DataDirError> {
-        directory.read_seed(|bytes| postcard::from_bytes(bytes).ok())
+        directory.read_seed(Self::decode)
     }
 
     /// Waits for the other nodes, then records the new cluster in the directory. Safe to repeat after a crash, because
@@ -90,47 +155,69 @@ impl Seed {
         local: Local,
     ) -> Result<(), StartError> {
         let directory = node.directory;
-        let failed = |reason| StartError::Join { dir: directory.path().to_owned(), reason };
-        let (sinks, errors) = error_sinks();
         let log = *node.log;
-        let opened =
-            directory.run_blocking(move |directory| directory.open(&log, &sinks, Peers::Unknown)).await?;
-        let last = opened.recovered.last;
-        if last == opened.newest_snapshot().last && opened.recovered.hard_state.current_term == TERM {
-            let version =
-                opened.configuration().map_or(INITIAL_CLUSTER_VERSION, Configuration::cluster_version);
-            let Self { digest, token, peer_address, join } = self;
+        let plan = async move |index, version| {
+            let Self { digest, token, peer_address, join, floor } = self;
             let mut local = Local { peer_address, join, ..local };
-            let snapshot = Statement::Snapshot(format!("{digest} of version {version}"));
+            // Each member may have seen another end of a continuous backup, so only the floor's presence must match.
+            let revisions = if floor.is_some() { " with new revisions" } else { "" };
+            let snapshot = Statement::Snapshot(format!("{digest} of version {version}{revisions}"));
             Statement::add_all(&mut local, [snapshot].into_iter().chain(token_statement(token.as_deref())));
-            let contacts = Contacts::new(
-                node.connector,
-                &local,
-                Introduction::from_local(&local).others().cloned().collect(),
-            );
-            let write = match node.decide(&local, Directory::Restored { version }, contacts).await? {
-                Decision::Create(configuration) => first_entry_write(&configuration, last.index.next()),
-                Decision::Join(cluster_id) => cluster_id_write(cluster_id),
+            let others = Introduction::from_local(&local).others().cloned().collect();
+            let contacts = Contacts::new(node.connector, &local, others);
+            match node.decide(&local, Directory::Restored { version }, contacts).await? {
+                Decision::Create(configuration) => {
+                    Ok(founding_write(&configuration, index, floor, (node.system_clock)()))
+                }
+                Decision::Join(cluster_id) => Ok(cluster_id_write(cluster_id)),
                 other => {
                     unreachable!("a restored node runs only in a cluster, but the decision is {other:?}")
                 }
-            };
-            opened.write(write);
-            if let Ok(error) = errors.try_recv() {
-                return Err(failed(format!("{error}; check the disk, and start this node again")));
             }
-        }
+        };
+        write_once(directory, log, plan).await?;
         Ok(directory.remove_seed()?)
     }
 }
 
-fn first_entry_write(configuration: &Configuration, index: LogIndex) -> Write {
+fn founding_write(
+    configuration: &Configuration,
+    index: LogIndex,
+    floor: Option<RevisionFloor>,
+    now_ms: u64,
+) -> Write {
     tracing::info!(members = configuration.members().len(), "creating a cluster from the restored snapshot");
-    let (mut payload, mut block) = (Vec::new(), BlockBuilder::new());
+    let mut block = BlockBuilder::new();
+    // Enforces invariant `chosen before serving`.
+    if let Some(floor) = floor {
+        first_revision::push_entry(&mut block, floor, now_ms);
+    }
+    let mut payload = Vec::new();
     configuration.encode(&mut payload);
     block.push(EntryKind::Configuration, &[&payload]);
     Write {
         append: block.finish(index, TERM).into_iter().collect(),
         ..cluster_id_write(configuration.cluster_id())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_seed_formats_are_stable_and_older_releases_refuse_the_second() {
+        let join = vec!["a".to_owned()];
+        let first =
+            Seed { digest: "d".to_owned(), token: None, peer_address: "a".to_owned(), join, floor: None };
+        let second = Seed { floor: Some(RevisionFloor::of_revision(7)), ..first.clone() };
+        let fields = b"\x01d\x00\x01a\x01\x01a";
+        let floor = b"\x07\x00\x80\xd0\xea\xb6\xb7\x33";
+        let second_bytes = [b"\x01\xff\x02", &fields[..], floor].concat();
+        for (seed, bytes) in [(first, &fields[..]), (second, &second_bytes)] {
+            assert_eq!(seed.encode(), bytes);
+            assert_eq!(Seed::decode(bytes), Some(seed));
+        }
+        assert!(postcard::from_bytes::<Seed>(&second_bytes).is_err());
     }
 }

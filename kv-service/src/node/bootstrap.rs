@@ -7,7 +7,7 @@
 //! [`decision`] contains all the rules and does no I/O. [`contacts`] collects its input from the other nodes, and
 //! [`reason`] turns its results into messages. The decision is carried out by [`join_cluster`] for a new node and by
 //! [`member`] for an existing member. While the node runs, [`survivors`] keeps checking that no other member was
-//! recovered as a new cluster.
+//! recovered as a new cluster, and [`restore`] keeps a restored node from serving beside the old one.
 
 mod contacts;
 mod decision;
@@ -15,6 +15,7 @@ mod etcd_peer;
 mod introduction;
 mod member;
 mod reason;
+mod restore;
 mod rules;
 mod survivors;
 
@@ -33,14 +34,15 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::remedies::RemedyTexts;
-pub(crate) use contacts::{
-    Contacts, GREETING_INTERVAL, GREETING_TIMEOUT, MAX_GREETING_TIMEOUT, Reservation, runs_etcd,
-};
+pub(crate) use contacts::{Contacts, GREETING_TIMEOUT, MAX_GREETING_TIMEOUT, Reservation};
 pub(crate) use decision::{Decision, Directory, Facts, LONE_FOUNDER_WAIT, decide};
 pub(crate) use etcd_peer::etcd_cluster_id;
 pub(crate) use introduction::{Introduction, Statement};
 pub(crate) use member::{precheck, resume};
 pub(crate) use reason::{Origin, Reason};
+#[cfg(feature = "server")]
+pub(crate) use restore::Voter;
+pub(crate) use restore::{ClusterView, Lookout, Restore, RestoreWatch, ViewQuery, check_refusal};
 pub(crate) use rules::Rules;
 pub(crate) use survivors::{RecoveredLearner, Superseded, SurvivorSearch};
 

@@ -182,7 +182,9 @@ fn listen_remedy(kind: io::ErrorKind, port: &str) -> String {
     match kind {
         _ if port == "metrics" => "choose another --listen-metrics".to_owned(),
         io::ErrorKind::AddrInUse => {
-            format!("stop the process that is using the port, or choose another --{port}")
+            format!(
+                "choose another --{port}, or stop the process that is using the port, unless it is a node that must run"
+            )
         }
         io::ErrorKind::AddrNotAvailable => format!(
             "this machine does not have that address: set --{port} to a local address or to 0.0.0.0. If the node \

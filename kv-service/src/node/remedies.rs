@@ -47,7 +47,6 @@ pub(crate) struct RemedyTexts {
     /// The steps for a member that was left out when its cluster was recovered.
     pub(crate) rejoin: &'static str,
     /// The steps for a restored node that has met a working cluster.
-    #[cfg(feature = "server")]
     pub(crate) join_instead: &'static str,
     /// The steps for a node that was removed.
     #[cfg(feature = "server")]
@@ -78,7 +77,6 @@ impl RemedyTexts {
         recovery_help: "kvd recover --help",
         rejoin: "move the data aside, start the node with --join-existing and with the recovered node in \
                  --join, and add it with kvctl member add",
-        #[cfg(feature = "server")]
         join_instead: "empty this data directory, start the node with --join-existing, and run kvctl member add, or \
                        kvctl member replace if that cluster lists this node's name",
         // With its client port closed, the node cannot tell `kvctl` its id.
@@ -115,7 +113,6 @@ impl RemedyTexts {
         recovery_help: Self::KVD.recovery_help,
         rejoin: "run etcdctl member add against the recovered node, and start the rejoining node with the printed \
              environment variables and an empty data directory",
-        #[cfg(feature = "server")]
         join_instead: "empty this data directory, run etcdctl member remove if that cluster lists this node, run etcdctl \
                        member add, and start the node with the printed environment variables",
         #[cfg(feature = "server")]
@@ -141,7 +138,6 @@ impl RemedyTexts {
         recovery_help: "\"Backups and disaster recovery\" in the library guide",
         rejoin: "start the replica with an empty directory and with only the recovered replica in its list, and \
                  call add_member",
-        #[cfg(feature = "server")]
         join_instead: "start the replica with an empty directory, and call add_member",
         #[cfg(feature = "server")]
         add_again: |_| Self::LIBRARY.add_new.to_owned(),

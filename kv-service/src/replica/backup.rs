@@ -106,6 +106,9 @@ impl<M: StateMachine> Replica<M> {
 ///
 /// If the state is in a database, the replica's first start replaces that database's contents with the backup.
 ///
+/// Until its first command or membership change, the replica waits while an old replica answers, and stops for good if it
+/// meets an old quorum. From then on, old replicas without a quorum stop instead.
+///
 /// Only the first of [`Options::replicas`] can be restored, because each restore creates a cluster of its own.
 ///
 /// # Errors
@@ -147,8 +150,7 @@ pub async fn restore_backup(
         };
         let term = terms::after(last.term);
         populate(&dir, |directory, staging| {
-            // Old replicas that return then yield to this one.
-            directory.set_marker(FlagMarker::RestoreServed, true).map_err(PopulateError::from)?;
+            directory.set_marker(FlagMarker::RestorePending, true).map_err(PopulateError::from)?;
             schemas::record_restored(&directory.side_files(), shapes);
             write_single_node_cluster(
                 staging,

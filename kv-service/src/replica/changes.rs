@@ -12,12 +12,14 @@ use tokio::time::Instant;
 use super::protocol::{Change, NewMember};
 use super::upgrade_snapshot::OldEntries;
 use super::versions;
+use crate::node::bootstrap::Restore;
 use crate::node::reconfiguration::{ReconfigError, change_members, is_retryable};
 
 pub(super) struct MembershipChanger<M: StateMachine> {
     pub(super) node: NodeHandle<M>,
     pub(super) election_timeout: Duration,
     pub(super) old_entries: Arc<OldEntries>,
+    pub(super) restore: Restore,
 }
 
 impl<M: StateMachine> MembershipChanger<M> {
@@ -28,7 +30,8 @@ impl<M: StateMachine> MembershipChanger<M> {
         change: &Change,
         target_role: MemberRole,
     ) -> Option<Result<(), String>> {
-        let Self { node, election_timeout, old_entries } = self;
+        let Self { node, election_timeout, old_entries, restore } = self;
+        restore.admit_write().await;
         let election_timeout = *election_timeout;
         // Do not add a member until the entries from earlier application versions are compacted, because its binary
         // might be unable to decode them.

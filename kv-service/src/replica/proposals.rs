@@ -23,6 +23,7 @@ use super::encoding::{TRAILER_BYTES, append_trailer};
 use super::gate::Gate;
 use super::protocol::Request;
 use super::replies::Replies;
+use crate::node::bootstrap::Restore;
 use crate::node::calls::forward::{Forwarded, Forwarder, Repeat};
 use crate::node::proposals::{LogWindow, Outcome, Proposal, Settled, TAG_BYTES, Tag, Tags};
 
@@ -37,6 +38,7 @@ pub(super) struct Proposer<M: StateMachine> {
     pub(super) max_entry_bytes: usize,
     pub(super) timeout: Duration,
     pub(super) gate: Gate,
+    pub(super) restore: Restore,
 }
 
 enum AttemptOutcome<R> {
@@ -111,7 +113,7 @@ impl<M: StateMachine> Proposer<M> {
             if own_term.is_some_and(|own| !is_leader || term != own) {
                 return Err(ProposeError::NotLeader { leader });
             }
-            if leader.is_some() {
+            if leader.is_some() && self.passes_restore(deadline, self.restore.admit_write()).await {
                 let _pass = self.gate.enter().ok_or(ProposeError::Stopped)?;
                 let outcome = match is_leader {
                     true => self.submit(command.clone(), tag, term, deadline).await,
@@ -218,6 +220,9 @@ impl<M: StateMachine> Proposer<M> {
         consistency: Consistency,
         mut query: F,
     ) -> Result<R, ReadError> {
+        if !self.passes_restore(deadline, self.restore.wait_until_held_is(false)).await {
+            return Err(self.timeout_error());
+        }
         loop {
             let pass = self.gate.enter().ok_or(ReadError::Stopped)?;
             let attempt = timeout_at(deadline, try_read(&self.node, consistency, query)).await;
@@ -231,6 +236,21 @@ impl<M: StateMachine> Proposer<M> {
                 Err((error, _)) => return Err(error),
             }
             self.wait_to_retry().await;
+        }
+    }
+
+    /// Waits until a restored replica admits a call. Returns false at the deadline. A replica that stops admits all calls,
+    /// which then fail.
+    async fn passes_restore(&self, deadline: Instant, admission: impl Future<Output = ()>) -> bool {
+        if !self.restore.delays_writes() {
+            return true;
+        }
+        let mut observed = self.node.observe();
+        tokio::select! {
+            biased;
+            _ = observed.wait_for(|_| false) => true,
+            () = self.gate.closed() => true,
+            admitted = timeout_at(deadline, admission) => admitted.is_ok(),
         }
     }
 

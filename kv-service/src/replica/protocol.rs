@@ -47,6 +47,8 @@ pub(super) enum Request {
     Lead(LeadRequest),
     /// The response head is a `standing::Fitness`. Releases before 0.1.10 respond with `Retry`.
     Fitness,
+    /// The response head is a `ClusterView`. Also served to other clusters. Releases before 0.1.11 respond with `Retry`.
+    Cluster,
 }
 
 impl Request {

@@ -6,18 +6,21 @@ use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
+use bytes::Bytes;
 use raft_core::fs::StdFs;
 use raft_core::lone_survivor::{Recovery, Report, recover_alone};
 use raft_core::storage::StoreError;
 use raft_net::connector::Connector;
-use raft_net::{ConnectionError, Dialer, Local};
+use raft_net::{ConnectionError, Dialer, Local, PeerStream};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::comparison::Verdicts;
 use super::health::Health;
+use super::protocol::Request;
 use super::{DataDirError, ExtraOptions, Options, terms};
-use crate::node::bootstrap::{GREETING_TIMEOUT, Introduction, Statement};
+use crate::node::bootstrap::{GREETING_TIMEOUT, Introduction, Statement, ViewQuery};
+use crate::node::calls::call_once;
 use crate::node::data_dir::{
     DataDirectory, Opened, Peers, Transition, error_sinks, generate_cluster_id, superseded_file,
 };
@@ -128,6 +131,7 @@ impl Survivor {
     /// [`RecoverError`] if the disk fails.
     pub fn recover(self) -> Result<Report, RecoverError> {
         let Self { opened, errors, recovery: Recovery { write, report }, directory } = self;
+        let was_voter = opened.configuration().is_none_or(|old| old.quorum().contains(opened.node_id));
         if let Some(old_cluster) = report.old_cluster {
             directory.add_ancestor(old_cluster)?;
         }
@@ -136,6 +140,9 @@ impl Survivor {
             return Err(RecoverError::Write(reason));
         }
         directory.clear_for(Transition::Recovery)?;
+        if !was_voter {
+            directory.await_first_write()?;
+        }
         Ok(report)
     }
 }
@@ -189,6 +196,14 @@ pub(super) async fn running_replicas(
         }
     }
     Ok(replicas)
+}
+
+/// Asks a replica of another cluster about that cluster.
+pub(super) fn query_cluster(stream: PeerStream) -> ViewQuery {
+    Box::pin(async {
+        let response = call_once(stream, &Request::Cluster.encode(Bytes::new()), GREETING_TIMEOUT).await?;
+        postcard::from_bytes(&response.head).ok()
+    })
 }
 
 /// Periodically checks for split brain, which occurs if this replica and another listed replica were both recovered

@@ -21,6 +21,7 @@ use super::schemas::Schemas;
 use super::standing::Fitness;
 use super::upgrade_snapshot::OldEntries;
 use super::versions::Versions;
+use crate::node::bootstrap::{ClusterView, Restore};
 use crate::node::calls::forward::Forwarder;
 use crate::node::calls::{Handler, Message, Origin, Responder, Verdict};
 use crate::node::data_dir::SideFiles;
@@ -48,13 +49,21 @@ pub(super) struct HandlerParts<M: StateMachine> {
     pub(super) comparison: Comparison<M>,
     pub(super) schemas: Arc<Schemas>,
     pub(super) old_entries: Arc<OldEntries>,
+    pub(super) restore: Restore,
     pub(super) addresses: Arc<AddressRecorder<M>>,
 }
 
 impl<M: StateMachine> RequestHandler<M> {
     pub(super) fn new(node: &NodeHandle<M>, forwarder: &Forwarder, parts: HandlerParts<M>) -> Self {
-        let HandlerParts { supported, is_preferred_leader, comparison, schemas, old_entries, addresses } =
-            parts;
+        let HandlerParts {
+            supported,
+            is_preferred_leader,
+            comparison,
+            schemas,
+            old_entries,
+            restore,
+            addresses,
+        } = parts;
         let comparison = Arc::new(comparison);
         let versions = Versions::new(
             supported,
@@ -67,6 +76,7 @@ impl<M: StateMachine> RequestHandler<M> {
             node: node.clone(),
             election_timeout: forwarder.election_timeout,
             old_entries,
+            restore,
         };
         Self {
             node: node.clone(),
@@ -143,7 +153,11 @@ impl<M: StateMachine> Handler for RequestHandler<M> {
         let this = Arc::clone(self);
         // `Moved` is only a hint, and a new member that sends it may not know its cluster yet.
         let is_allowed = |request: &Request| {
-            is_member || matches!(request, Request::Version | Request::Shapes(_) | Request::Moved(..))
+            is_member
+                || matches!(
+                    request,
+                    Request::Version | Request::Shapes(_) | Request::Moved(..) | Request::Cluster
+                )
         };
         match postcard::from_bytes(&request.head).ok().filter(is_allowed) {
             None => responder.send(Verdict::Retry, Message::default()),
@@ -172,6 +186,9 @@ impl<M: StateMachine> Handler for RequestHandler<M> {
                 respond(responder, None::<()>);
             })),
             Some(Request::Fitness) => respond(responder, Some(self.comparison.standing.current().fitness())),
+            Some(Request::Cluster) => {
+                respond(responder, Some(ClusterView::from_observation(&self.node.observe().borrow())));
+            }
             Some(Request::Stuck) => respond(responder, self.health.cluster_problem()),
             Some(Request::Propose(attempt)) => return self.propose(attempt, request.tail, responder),
             Some(Request::ChangeMembers(change)) => {

@@ -1,6 +1,7 @@
 //! Replica startup: opens the data directory, then starts the Raft node and the background tasks.
 
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use raft_core::block::Block;
 use raft_core::fs::StdFs;
@@ -24,7 +25,9 @@ use super::schemas::{Reflection, Schemas};
 use super::stop::Resources;
 use super::upgrade_snapshot::OldEntries;
 use super::{ExtraOptions, Options, Replica, join_blocking, recovery, streams, terms, versions};
-use crate::node::bootstrap::{self, Newcomer, Rules, SurvivorSearch};
+use crate::node::bootstrap::{
+    self, Lookout, Newcomer, Restore, RestoreWatch, Rules, Superseded, SurvivorSearch,
+};
 use crate::node::data_dir::{DataDirectory, FORMAT, Opened, Peers};
 use crate::node::proposals::Tags;
 use crate::node::remedies::RemedyTexts;
@@ -62,7 +65,7 @@ pub(super) async fn start<M: StateMachine>(
 }
 
 fn launch<M: StateMachine>(
-    Prepared { connected, directory, port, schemas }: Prepared,
+    Prepared { connected, directory, port, schemas, restore }: Prepared,
     extra: &ExtraOptions,
     supported: SupportedVersions,
     mut state_machine: M,
@@ -93,6 +96,7 @@ fn launch<M: StateMachine>(
         comparison,
         schemas,
         old_entries,
+        restore: restore.clone(),
         addresses: Arc::clone(&addresses),
     };
     let requests = Arc::new(RequestHandler::new(&node, &forwarder, handler_parts));
@@ -108,6 +112,7 @@ fn launch<M: StateMachine>(
             max_entry_bytes,
             timeout: extra.timeout,
             gate: Gate::default(),
+            restore,
         },
         forwarded: requests.untagged.clone(),
         versions: Arc::clone(&requests.versions),
@@ -175,8 +180,8 @@ impl<M: StateMachine> Replica<M> {
         self.resources.spawn(self.standing.clone().run(node.clone(), forwarder.clone()));
     }
 
-    /// Spawns the task that joins the cluster and drives version upgrades. The task stops this replica if disaster
-    /// recovery has created a new cluster from another member, or if the cluster moves to a version that this binary
+    /// Spawns the task that joins the cluster and drives version upgrades. The task stops this replica if another
+    /// cluster serves in the place of its own, or if the cluster moves to a version that this binary
     /// does not support.
     fn spawn_lifecycle_task(
         &self,
@@ -184,7 +189,7 @@ impl<M: StateMachine> Replica<M> {
         creates_at_once: bool,
         wait_reason_tx: bootstrap::WaitReasonSender,
     ) {
-        let Proposer { node, forwarder, .. } = &self.proposer;
+        let Proposer { node, forwarder, restore, .. } = &self.proposer;
         let newcomer = Newcomer {
             rules: Rules::LIBRARY,
             remedies: RemedyTexts::LIBRARY,
@@ -205,6 +210,19 @@ impl<M: StateMachine> Replica<M> {
             remedies: RemedyTexts::LIBRARY,
             learner: self.health.learner.clone(),
         };
+        let restore = RestoreWatch {
+            lookout: Lookout::new(restore, &self.local, &self.connector, recovery::query_cluster),
+            peers: newcomer.peers.clone(),
+            observed: node.observe(),
+            files: directory.side_files(),
+            system_clock: Arc::new(|| {
+                SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+            }),
+            remedies: RemedyTexts::LIBRARY,
+            // The warning reports the wait. `wait_reason_tx` would make it the reason of an orderly stop.
+            wait_reason: watch::Sender::new(None),
+            second_cluster: self.health.learner.clone(),
+        };
         let node = node.clone();
         let versions = Arc::clone(&self.versions);
         let directory = Arc::downgrade(directory);
@@ -212,8 +230,10 @@ impl<M: StateMachine> Replica<M> {
             if newcomer.local.cluster_id.is_none() {
                 bootstrap::join_cluster(newcomer, node.clone(), &wait_reason_tx).await;
             }
+            let record = |ended: Superseded| Some(ended.record(&*directory.upgrade()?, RemedyTexts::LIBRARY));
             wait_reason_tx.send_replace(tokio::select! {
-                ended = search.run() => directory.upgrade().map(|directory| ended.record(&directory, RemedyTexts::LIBRARY)),
+                ended = search.run() => record(ended),
+                ended = restore.run() => record(ended),
                 reason = versions.run() => reason,
             });
             node.shutdown().await;
@@ -268,6 +288,7 @@ struct Prepared {
     directory: Arc<DataDirectory>,
     port: PortWatcher,
     schemas: Arc<Schemas>,
+    restore: Restore,
 }
 
 /// Binds the port, and then opens and checks the directory.
@@ -290,6 +311,7 @@ async fn prepare(
         listener.map_err(|source| StartError::Listen { port: "peer", address: listen.clone(), source })?;
     let listener = port.watch(listener);
     let (directory, channels) = (DataDirectory::lock(&dir)?, node::channels());
+    bootstrap::check_refusal(&directory, RemedyTexts::LIBRARY)?;
     let peers = Peers::from_join_list(&replicas, address.as_str());
     let opened = directory.open_for_start(&extra.log, &raft, &channels.0, peers, None).await?;
     let mut local = Local {
@@ -300,7 +322,7 @@ async fn prepare(
         cluster_id: opened.cluster_id(),
         join: replicas,
     };
-    let (connector, transport) = (network.connector(), raft_net::ExtraOptions::default());
+    let connector = network.connector();
     let members = opened.configuration().cloned();
     if let Some(reason) = members.as_ref().and_then(|members| supported.too_old_for(members)) {
         return Err(StartError::OldApplication { dir, reason });
@@ -324,6 +346,9 @@ async fn prepare(
     .await?;
     directory.add_format(FORMAT)?;
     promise::wait_out_previous_lease(&directory.side_files(), &raft).await;
+    let restore = Restore::load(&directory, &local, members.as_ref())?;
+    let mut transport = raft_net::ExtraOptions::default();
+    transport.greetings = Some(Arc::new(restore.clone()));
     let connected = NodeParts {
         max_incoming: raft_net::Options::default().max_incoming,
         opened,
@@ -336,5 +361,5 @@ async fn prepare(
         raft,
         snapshots,
     };
-    Ok(Prepared { connected, directory: Arc::new(directory), port, schemas })
+    Ok(Prepared { connected, directory: Arc::new(directory), port, schemas, restore })
 }

@@ -157,7 +157,7 @@ pub(super) fn replaced_data(
 /// The etcd files are then left over from an earlier migration.
 fn is_restored_from_other_cluster(data: &Path, original: &Log) -> bool {
     let Ok(bytes) = fs::read(data.join(SmallFile::Restored.name())) else { return false };
-    let token = postcard::from_bytes::<Seed>(&bytes).ok().and_then(|seed| seed.token);
+    let token = Seed::decode(&bytes).and_then(|seed| seed.token);
     !token.is_some_and(|token| token.starts_with(&format!("etcd {:x}", original.cluster)))
 }
 

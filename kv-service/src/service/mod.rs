@@ -77,7 +77,7 @@ use crate::config::url::Advertised;
 use crate::config::{MembershipConfig, RequestLimits, ServiceConfig};
 use crate::limits::{MAX_BACKUPS_PER_NODE, MAX_REQUEST_TIMEOUT};
 use crate::memory::Memory;
-use crate::node::bootstrap::RecoveredLearner;
+use crate::node::bootstrap::{RecoveredLearner, Restore};
 use crate::node::calls::forward::Forwarder;
 use crate::node::data_dir::SideFiles;
 use crate::node::proposals::{Admissions, Tags};
@@ -168,6 +168,7 @@ pub(crate) struct Shared {
     pub(crate) alarms: SharedAlarms,
     pub(crate) activity: Arc<store::Activity>,
     pub(crate) recovered_learner: RecoveredLearner,
+    pub(crate) restore: Restore,
     pub(crate) workers: Workers,
 }
 
@@ -309,6 +310,10 @@ impl Service {
             self.forward(identity, request, reply);
             return Submitted::done();
         }
+        if request.writes_for_client() && self.parts.shared.restore.delays_writes() {
+            self.spawn_first_write(request, reply);
+            return Submitted::done();
+        }
         let Request {
             body,
             command,
@@ -379,7 +384,7 @@ impl Service {
         // revision.
         if uses_keys
             && request.context.caller.user != UserId::CLUSTER
-            && matches!(self.lifecycle(), Lifecycle::Diverged | Lifecycle::OutOfMemory)
+            && self.health().current().refuses_keys()
         {
             return Err(Refusal::NotApplied(Reason::NothingApplied));
         }

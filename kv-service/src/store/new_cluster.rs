@@ -7,9 +7,10 @@ use kv_client::command::{Command, MAX_RESULT_BYTES, Outcome, UserId};
 use raft_core::types::{EntryId, LogIndex, Term};
 
 use super::alarms::Alarms;
+use super::revision_clock::{BLIND_SKIP, RevisionFloor};
 use super::transaction::{LongResults, MAX_UNPAGED_BYTES, Rules};
 use super::wall_clock::system_ms;
-use super::{Access, Lease, MIN_BUMP, Store, revision_clock};
+use super::{Access, Lease, MIN_BUMP, Store};
 
 impl Store {
     /// Replaces the token signing key in a copy of a store, so that the copy and the original reject each other's tokens.
@@ -31,17 +32,15 @@ impl Store {
     /// Prepares the store for a new cluster with this cluster version. The lost cluster may have used revisions
     /// and log indexes after those in the store, so both advance. Otherwise a watch would miss changes, and
     /// fencing tokens, lease ids and session ids would repeat. The whole history is removed, and the users must
-    /// log in again. `bump` is the operator's override for the revision increase.
+    /// log in again. `bump` is the revision increase, if the clock does not decide it now.
     pub(crate) fn start_new_cluster(&mut self, cluster_version: u32, bump: Option<u64>) {
         let revision = self.state.keys.revision();
-        let revision_bump =
-            bump.unwrap_or_else(|| revision_clock::first_revision(revision, system_ms()) - revision);
-        let skipped_indexes =
-            if bump.is_some() { revision_bump.max(MIN_BUMP) } else { revision_bump + MIN_BUMP };
+        let revision_bump = bump
+            .unwrap_or_else(|| RevisionFloor::of_revision(revision).first_revision(system_ms()) - revision);
         self.replace_secret();
         self.state.alarms = Alarms::default();
         self.state.cluster_version = cluster_version;
-        self.state.applied = LogIndex(self.state.applied.0 + skipped_indexes);
+        self.state.applied = LogIndex(self.state.applied.0 + revision_bump + MIN_BUMP);
         self.state.skip_to(revision + revision_bump);
         self.checkpoints = Arc::default();
     }
@@ -57,7 +56,7 @@ impl Store {
         self.state.alarms = Alarms::default();
         self.state.cluster_version = cluster_version;
         // Lease and session ids are log indexes, so skip ahead to avoid reusing them.
-        self.state.applied.0 += skipped.clamp(MIN_BUMP, revision_clock::FIXED_BUMP);
+        self.state.applied.0 += skipped.clamp(MIN_BUMP, BLIND_SKIP);
         if skipped > 0 {
             self.state.skip_to(self.state.keys.revision() + skipped);
         }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 use std::{fmt, fs};
 
-use kv_client::internal::escape::{printable, shell_operand, shell_option};
+use kv_client::internal::escape::printable;
 use raft_core::configuration::{Member, MemberRole};
 use raft_core::fs::StdFs;
 use raft_core::lone_survivor::Report;
@@ -25,11 +25,11 @@ use raft_net::connector::Connector;
 use raft_net::tls::TlsError;
 use tokio::runtime::Builder;
 
-use crate::backup::clock_behind_warning;
-use crate::config::{Address, NetworkConfig, TlsSettings};
+use crate::config::{Address, NetworkConfig, Setup, TlsSettings};
 use crate::daemon::Ports;
 use crate::daemon::recovery::PreparedRecovery;
 pub use crate::daemon::recovery::{Alive, RecoverError};
+use crate::membership::first_revision::clock_behind_warning;
 use crate::node::data_dir::{DataDirectory, LOG, generate_cluster_id};
 use crate::node::layout;
 use crate::node::network::Network;
@@ -200,40 +200,23 @@ impl Outlook<'_> {
             printable(&survivor.name)
         )
     }
-}
 
-impl fmt::Display for Outlook<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    /// Returns the instructions for a node that gets its settings from `setup`.
+    pub(crate) fn for_kvd(self, setup: &Setup) -> String {
         let Report { survivor, dropped, new_cluster, configuration, .. } = self.0;
-        writeln!(
-            f,
-            "Done: {} is the only voter of cluster {new_cluster} (entry {configuration}). Start it as before. Then add the \
-             other nodes, one at a time: move the data aside, start the node with the options below, and add it. Keep its \
-             other options, except for --join. (Without --join-existing, nodes that list only each other would create a \
-             cluster of their own.)",
-            printable(&survivor.name)
-        )?;
-        let (join, endpoint) =
-            (shell_option("--join", &survivor.peer_address), shell_option("-e", &survivor.client_address));
         // If a member was being replaced, `dropped` lists the new member and then the old one, with the same address.
         // Only the new member needs instructions.
-        let is_first_at_address =
-            |at: usize| dropped[..at].iter().all(|other| other.peer_address != dropped[at].peer_address);
-        let members = dropped.iter().enumerate().filter(|(at, _)| is_first_at_address(*at));
-        members.map(|(_, member)| member).try_for_each(|member| {
-            let Member { name, peer_address: peer, client_address: client, role, .. } = member;
-            let learner_flag = match role {
-                MemberRole::Learner | MemberRole::Demoting | MemberRole::Leaving => " --learner",
-                _ => "",
-            };
-            let (peer, client) = (shell_option("--peer", peer), shell_option("--client", client));
-            writeln!(
-                f,
-                "\n  kvd run {} --dir DIR {client} {peer} {join} --join-existing\n  kvctl {endpoint} member add {}",
-                shell_option("--name", name),
-                shell_operand(name, &format!(" {peer} {client}{learner_flag}"))
-            )
-        })
+        let mut others: Vec<&Member> = Vec::new();
+        for member in dropped {
+            if others.iter().all(|other| other.peer_address != member.peer_address) {
+                others.push(member);
+            }
+        }
+        format!(
+            "Done: {} is the only voter of cluster {new_cluster} (entry {configuration}). {}",
+            printable(&survivor.name),
+            setup.growth_steps(survivor, &others)
+        )
     }
 }
 
@@ -291,7 +274,8 @@ mod tests {
     #[test]
     fn printed_commands_shell_quote_member_names() {
         let named = |id, name: &str| Member { name: name.to_owned(), ..member(id, id) };
-        let text = Outlook(&report(vec![named(2, "it's $x"), named(3, "-a"), named(4, "a\nb")])).to_string();
+        let text = Outlook(&report(vec![named(2, "it's $x"), named(3, "-a"), named(4, "a\nb")]))
+            .for_kvd(&Setup::default());
         for part in [
             r"kvd run --name 'it'\''s $x' --dir",
             r"member add 'it'\''s $x' --peer host2:7201 --client host2:7101",
@@ -305,7 +289,8 @@ mod tests {
 
     #[test]
     fn a_replaced_member_is_not_added_again() {
-        let text = Outlook(&report(vec![member(9, 2), member(3, 3), member(2, 2)])).to_string();
+        let text =
+            Outlook(&report(vec![member(9, 2), member(3, 3), member(2, 2)])).for_kvd(&Setup::default());
         let added: Vec<_> = text.lines().filter(|line| line.contains("member add")).collect();
         assert!(added.len() == 2 && added[0].contains("add n2 ") && added[1].contains("add n3 "), "{text}");
     }

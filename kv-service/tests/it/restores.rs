@@ -49,6 +49,7 @@ async fn a_restore_on_each_machine_leaves_one_cluster_which_the_others_can_join(
     let (mut cluster, file, _) = cluster_with_backup().await;
     cluster.nodes.iter_mut().for_each(|node| restore(node, &file, &[]));
     cluster.nodes.iter_mut().for_each(Node::start);
+    cluster.client().put("other", "").await.unwrap();
     eventually("two exits", async || {
         cluster.nodes.iter_mut().filter(|node| node.is_running()).for_each(|node| _ = node.reap());
         (cluster.nodes.iter().filter(|node| node.is_running()).count() == 1).then_some(())
@@ -86,20 +87,65 @@ async fn a_restore_beside_running_members_stays_refused_until_it_is_repeated() {
 }
 
 #[tokio::test]
-async fn a_restore_serves_alone_and_the_old_members_yield_whether_they_run_or_return() {
+async fn a_restore_waits_for_an_old_member_and_supersedes_the_old_cluster_with_its_first_write() {
     let (mut cluster, file, lost_revision) = cluster_with_backup().await;
     cluster.nodes[2].kill();
     restore(&mut cluster.nodes[0], &file, &[]);
     cluster.nodes[0].start();
-    assert_eq!(cluster.nodes[1].wait_for_exit().await.code(), Some(1));
+    cluster.nodes[0].wait_for_log(&format!("at {} still runs with other data", cluster.nodes[1].peer)).await;
+    assert!(cluster.nodes[1].terminate().await.success());
+    assert_eq!(value(&cluster.nodes[0]).await, b"old");
+
+    // The restored node leads by now, but reads have decided nothing.
+    cluster.nodes[2].start();
+    cluster.nodes[0].wait_for_log(&format!("at {} still runs with other data", cluster.nodes[2].peer)).await;
+    let impatient = cluster.nodes[0].direct_client().with_deadline(Duration::from_millis(500));
+    assert!(impatient.put("other", "").await.is_err() && impatient.get("key").await.is_err());
+    assert!(cluster.nodes[2].terminate().await.success());
+
     let revision = cluster.nodes[0].direct_client().put("other", "").await.unwrap().revision;
     assert!((lost_revision + 1..10_u64.pow(14)).contains(&revision), "{revision}");
-    cluster.nodes[2].start();
-    assert_eq!(cluster.nodes[2].wait_for_exit().await.code(), Some(1));
-    for old in &cluster.nodes[1..] {
+    for old in &mut cluster.nodes[1..] {
+        old.start();
+        assert_eq!(old.wait_for_exit().await.code(), Some(1));
         assert_contains(&old.log(), &["was restored from a backup as cluster", "superseded-"]);
     }
     assert_eq!(value(&cluster.nodes[0]).await, b"old");
+}
+
+#[tokio::test]
+async fn a_restore_that_has_served_only_reads_gives_way_to_the_old_quorum() {
+    let (mut cluster, file, _) = cluster_with_backup().await;
+    cluster.settle().await;
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    restore(&mut cluster.nodes[0], &file, &[]);
+    cluster.nodes[0].start();
+    assert_eq!(value(&cluster.nodes[0]).await, b"old");
+    cluster.nodes[1..].iter_mut().for_each(Node::start);
+    assert_eq!(cluster.nodes[0].wait_for_exit().await.code(), Some(1));
+    assert_contains(&cluster.nodes[0].log(), &[REFUSAL]);
+    assert_eq!(value(&cluster.nodes[1]).await, b"new");
+}
+
+#[tokio::test]
+async fn of_two_written_restores_the_earlier_one_waits_although_it_was_prepared_later() {
+    let (mut cluster, file, _) = cluster_with_backup().await;
+    cluster.nodes.iter_mut().for_each(Node::wipe);
+    restore(&mut cluster.nodes[1], &file, &[]);
+    restore(&mut cluster.nodes[0], &file, &[]);
+    let mut revisions = Vec::new();
+    for node in &mut cluster.nodes[..2] {
+        node.start();
+        revisions.push(node.direct_client().put("key", node.name.clone()).await.unwrap().revision);
+        node.kill();
+    }
+    assert!(revisions[0] < revisions[1], "{revisions:?}");
+    cluster.nodes[..2].iter_mut().for_each(Node::start);
+    cluster.nodes[0].wait_for_log("both may have acknowledged writes").await;
+    cluster.nodes[1].wait_for_log("both restored clusters have taken writes").await;
+    let impatient = cluster.nodes[0].direct_client().with_deadline(Duration::from_millis(500));
+    assert!(impatient.put("key", "").await.is_err());
+    assert_eq!(cluster.nodes[1].direct_client().put("key", "").await.unwrap().revision, revisions[1] + 1);
 }
 
 #[tokio::test]
@@ -118,7 +164,7 @@ async fn a_drill_serves_and_stops_no_member_even_at_the_address_of_a_voter() {
 }
 
 #[tokio::test]
-async fn a_restore_with_a_member_list_passes_the_lost_revisions_and_names_an_empty_member() {
+async fn a_restore_with_a_member_list_passes_all_earlier_revisions_and_names_an_empty_member() {
     let (mut cluster, file, lost_revision) = cluster_with_backup().await;
     let list: Vec<_> =
         cluster.nodes.iter().map(|node| format!("{}=http://{}", node.name, node.peer)).collect();
@@ -132,6 +178,13 @@ async fn a_restore_with_a_member_list_passes_the_lost_revisions_and_names_an_emp
     cluster.nodes[2].start();
     let revision = cluster.client().put("other", "").await.unwrap().revision;
     assert!((lost_revision + 1..10_u64.pow(14)).contains(&revision), "{revision}");
+    let is_written = |node: &&Node| node.dir.join("restore-served").exists();
+    assert!(cluster.nodes.iter().filter(is_written).count() >= 2);
+
+    cluster.nodes.iter_mut().for_each(|node| restore(node, &file, &flags));
+    cluster.nodes.iter_mut().for_each(|node| node.start_with(&["--upgrade-trial"]));
+    let again = cluster.client().put("other", "").await.unwrap().revision;
+    assert!((revision + 1..10_u64.pow(14)).contains(&again), "{again} after {revision}");
 }
 
 #[tokio::test]

@@ -13,6 +13,7 @@ use crate::frame::FrameLimits;
 use crate::transport::adaptive_timeout::AdaptiveTimeout;
 use crate::transport::backoff::BackoffBounds;
 use crate::transport::clone_detection::KnownAddresses;
+use crate::transport::handshake::Hello;
 use crate::transport::handshake::exchange::Timeouts;
 use crate::transport::lane_queue::LaneBounds;
 use crate::transport::lineage::Lineage;
@@ -100,6 +101,15 @@ pub struct ExtraOptions {
     /// Returns a member's additional addresses, for example from its note (application metadata) in the configuration.
     /// They are tried after its configured address.
     pub other_addresses: fn(&Configuration, NodeId) -> Vec<String>,
+    /// Sees each greeting, and adds to its answer.
+    pub greetings: Option<Arc<dyn GreetingObserver>>,
+}
+
+/// Lets a running node tell callers about a state that changes, and learn who has heard which state.
+pub trait GreetingObserver: Debug + Send + Sync {
+    /// Returns the items to append to [`Local::join`](crate::Local::join) in the answer to `caller`. An item needs a
+    /// space, so that it does not pass for an address. The transport holds its lock meanwhile, so this must not block.
+    fn greeted(&self, caller: &Hello) -> Vec<String>;
 }
 
 /// Lets the configuration decide how a transport connects to each peer, for example with or without TLS.
@@ -120,6 +130,7 @@ impl Default for ExtraOptions {
             places: None,
             lineage: None,
             other_addresses: |_, _| Vec::new(),
+            greetings: None,
         }
     }
 }

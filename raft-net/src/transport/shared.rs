@@ -315,7 +315,7 @@ impl Shared {
     ) -> Welcome<Option<IncomingConnection>> {
         let caller = &call.hello;
         let (id, lane) = (caller.opening.node.id, caller.body.lane);
-        let hello = state.directory.local().hello(lane, Some(id)).body;
+        let mut hello = state.directory.local().hello(lane, Some(id)).body;
         let process = Some(self.process(state));
         if call.purpose == Purpose::Stream {
             return Welcome { admitted: None, hello, process, objection: None };
@@ -323,7 +323,10 @@ impl Shared {
         let fence = state.fenced_refusal(call).filter(|_| lane == Lane::Greeting);
         let objection = state.directory.receiver().objection(caller).or(fence);
         match lane {
-            Lane::Greeting => state.evict_greeting_if_full(),
+            Lane::Greeting => {
+                state.evict_greeting_if_full();
+                hello.join.extend(self.extra.greetings.iter().flat_map(|observer| observer.greeted(caller)));
+            }
             Lane::Control | Lane::Append | Lane::Snapshot => {
                 state.close_other_processes(id, call.incarnation());
                 state.log_once.forget(&id.to_string());

@@ -18,12 +18,12 @@ use super::selection::{self, MAX_UPLOAD_GAP_MS, RestorePoint};
 use super::target::{Location, Target};
 use super::timeline::{Cut, TimeLookupError, Timeline};
 use crate::backup::file::Origin;
-use crate::backup::revision_floor::RevisionFloor;
 use crate::backup::{Backup, BackupError, RestoreOptions};
 use crate::config::RestorePointArgs;
 use crate::config::time::{Time, display_restore_point};
 use crate::memory::{Allowance, Shortage};
 use crate::store::journal::HistoryPoint;
+use crate::store::revision_clock::RevisionFloor;
 use crate::store::wall_clock::{SystemClock, system_ms};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -315,7 +315,7 @@ impl ContinuousBackup {
         let mut backup = Backup::new(&self.path, store, warnings);
         let parent_catalog = source.parent_catalog();
         let objects = source.chains.iter().flat_map(|chain| &chain.objects).chain(parent_catalog.objects());
-        let floor = RevisionFloor::new(objects.map(|object| object.end), (self.clock)());
+        let floor = RevisionFloor::of_restore_points(objects.map(|object| object.end));
         backup.origin = Some(Origin { cluster, restore_point: moment, floor });
         Ok(backup)
     }

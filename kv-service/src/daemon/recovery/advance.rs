@@ -16,11 +16,12 @@ use raft_core::types::EntryId;
 use raft_log::LogOptions;
 
 use super::open_verified;
-use crate::backup::clock_behind_warning;
+use crate::membership::first_revision::clock_behind_warning;
 use crate::node::StartError;
 use crate::node::data_dir::{DataDirectory, LOG, Opened, SNAPSHOTS, Transition, error_sinks};
+use crate::store::Store;
+use crate::store::revision_clock::RevisionFloor;
 use crate::store::wall_clock::system_ms;
-use crate::store::{Store, revision_clock};
 
 /// Advances the store's counters if the node was recovered since it last ran.
 pub(in crate::daemon) fn complete<F: Fs>(
@@ -70,7 +71,7 @@ fn advance_counters<F: Fs>(
     // Without an explicit bump, the new revision is derived from the system clock.
     if bump.is_none()
         && let Some(warning) =
-            clock_behind_warning(system_ms(), revision_clock::earliest_ms(store.stats().revision))
+            clock_behind_warning(system_ms(), RevisionFloor::of_revision(store.stats().revision).earliest_ms)
     {
         tracing::warn!("{warning}");
     }

@@ -15,11 +15,12 @@
 //! count, because pods reuse addresses and operators rehearse recoveries on copies. See ADR 0031.
 //!
 //! Invariant (a quorum outlives a learner): if the new cluster was created from a learner, the old voters may still
-//! have a quorum. A member therefore keeps running if it has seen its own cluster working since that recovery.
+//! have a quorum. A member therefore keeps running if it has seen its own cluster working since that recovery. Until its
+//! first write, such a node counts as a pending restore.
 //!
 //! Invariant (a quorum outlives a restore): a backup does not name its cluster, so a restored node counts as a restore of
-//! this cluster if it has the recorded name and address of a voter. A member yields to it only if the member finds no
-//! working quorum, and has seen none beside that restore. The restored node's side is in `daemon::first_start`.
+//! this cluster if it has the recorded name and address of a voter. A member yields to it only if it has recorded its
+//! first write, and the member finds no working quorum and has seen none beside it. The other side is in `restore`.
 
 #[cfg(test)]
 mod table;
@@ -270,7 +271,10 @@ fn other_cluster_listed(
 ) -> Option<Objection> {
     let mut foreign = Vec::new();
     for (address, peer, _) in responses.responders() {
-        let Some(peer_cluster) = peer.cluster_id else { continue };
+        // A pending restore stops nobody.
+        let Some(peer_cluster) = peer.cluster_id.filter(|_| peer.pending_restore().is_none()) else {
+            continue;
+        };
         let is_related = peer.was_recovered_from(cluster_id) || local.was_recovered_from(peer_cluster);
         if local.join.contains(address) && !is_related {
             foreign.push((address, peer, peer_cluster));
@@ -312,7 +316,7 @@ fn check_version_and_name(rules: Rules, local: &Introduction, members: &Configur
 }
 
 /// Returns the peer at `address` as a [`Survivor`] if its response proves that it was recovered from this node's
-/// cluster, or restored in the place of one of its voters.
+/// cluster, or was restored in the place of one of its voters and has taken a write.
 pub(super) fn survivor(
     local_cluster: ClusterId,
     local_address: &str,
@@ -320,6 +324,9 @@ pub(super) fn survivor(
     address: &str,
     peer: &Introduction,
 ) -> Option<Survivor> {
+    if peer.pending_restore().is_some() {
+        return None;
+    }
     // Enforces invariant `strict evidence`.
     let is_member =
         members.members().iter().any(|member| member.id == peer.id && member.peer_address == address);
@@ -334,7 +341,9 @@ pub(super) fn survivor(
         }
         let displaced = members.member_named(&peer.name).filter(|member| is_voter(member.id))?;
         let has_its_address = displaced.peer_address == address && peer.peer_address == address;
-        let restored = peer.restored_cluster().filter(|id| has_its_address && *id != local_cluster)?;
+        // Release 0.1.10 announces a restore that is pending too, but without a cluster id.
+        let written = peer.cluster_id.and(peer.restored_cluster());
+        let restored = written.filter(|id| has_its_address && *id != local_cluster)?;
         (restored, SurvivorKind::Restore)
     };
     Some(Survivor { peer: peer.label(), address: address.to_owned(), cluster_id, kind })
@@ -403,7 +412,7 @@ fn decide_creation(local: &Introduction, responses: &Responses, version: Option<
 
 fn mismatch(local: &Introduction, address: &str, other: &Introduction) -> Option<Reason> {
     let (peer, address) = (other.label(), address.to_owned());
-    if other.restored_cluster().is_some() {
+    if other.data_cluster().is_some() {
         // The peer is about to show its cluster, or to exit.
         return Some(Reason::Dialing { address });
     }

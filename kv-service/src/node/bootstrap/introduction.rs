@@ -15,6 +15,8 @@ const TOKEN_PREFIX: &str = "with the token ";
 const SNAPSHOT_PREFIX: &str = "with the snapshot ";
 const ANCESTOR_PREFIX: &str = "with the ancestor ";
 const RESTORE_PREFIX: &str = "with the restore ";
+const PENDING_RESTORE_PREFIX: &str = "with the pending restore ";
+const FIRST_WRITE_PREFIX: &str = "with the first write at ";
 const VOTER_PREFIX: &str = "with the voter ";
 
 /// Metadata that a node sends along with its addresses. The string forms are part of the peer protocol.
@@ -26,10 +28,13 @@ pub(crate) enum Statement {
     Snapshot(String),
     /// The node was recovered from this cluster after quorum loss.
     Ancestor(ClusterId),
-    /// A restore of a backup on this node created this cluster. Until the node is ready to serve, its greeting has no
-    /// cluster id of its own, so that no node joins it.
+    /// A restore on this node created this cluster, which has taken no write yet.
+    PendingRestore(ClusterId),
+    /// A restore on this node created this cluster, which has recorded its first write.
     Restore(ClusterId),
-    /// Accompanies `Restore`: when the node started, its cluster had another voter at this address.
+    /// Accompanies `Restore`: the time of that write, in milliseconds since 1970.
+    FirstWrite(u64),
+    /// Accompanies a restore: when the node started, its cluster had another voter at this address.
     Voter(String),
     /// An unknown statement from a newer release.
     Other(String),
@@ -46,6 +51,8 @@ impl Statement {
             .or_else(|| after(SNAPSHOT_PREFIX).map(Self::Snapshot))
             .or_else(|| after(VOTER_PREFIX).map(Self::Voter))
             .or_else(|| id_after(ANCESTOR_PREFIX).map(Self::Ancestor))
+            .or_else(|| after(FIRST_WRITE_PREFIX)?.parse().ok().map(Self::FirstWrite))
+            .or_else(|| id_after(PENDING_RESTORE_PREFIX).map(Self::PendingRestore))
             .or_else(|| id_after(RESTORE_PREFIX).map(Self::Restore));
         Some(known.unwrap_or_else(|| Self::Other(text.to_owned())))
     }
@@ -62,6 +69,8 @@ impl fmt::Display for Statement {
             Self::Token(token) => write!(f, "{TOKEN_PREFIX}{token}"),
             Self::Snapshot(digest) => write!(f, "{SNAPSHOT_PREFIX}{digest}"),
             Self::Ancestor(id) => write!(f, "{ANCESTOR_PREFIX}{id}"),
+            Self::PendingRestore(id) => write!(f, "{PENDING_RESTORE_PREFIX}{id}"),
+            Self::FirstWrite(ms) => write!(f, "{FIRST_WRITE_PREFIX}{ms}"),
             Self::Restore(id) => write!(f, "{RESTORE_PREFIX}{id}"),
             Self::Voter(address) => write!(f, "{VOTER_PREFIX}{address}"),
             Self::Other(text) => write!(f, "with {text}"),
@@ -142,8 +151,28 @@ impl Introduction {
         self.statements.contains(&Statement::Ancestor(cluster_id))
     }
 
-    /// The node's cluster, if a restore on this node created it.
-    pub(crate) fn restored_cluster(&self) -> Option<ClusterId> {
+    /// The cluster of the node's data. A restored node names it only in a statement until it runs.
+    pub(super) fn data_cluster(&self) -> Option<ClusterId> {
+        self.cluster_id.or(self.pending_restore()).or(self.restored_cluster())
+    }
+
+    /// The node's cluster, if a restore on this node created it and it has taken no write yet.
+    pub(super) fn pending_restore(&self) -> Option<ClusterId> {
+        self.statements.iter().find_map(|statement| match statement {
+            Statement::PendingRestore(cluster_id) => Some(*cluster_id),
+            _ => None,
+        })
+    }
+
+    pub(super) fn first_write_ms(&self) -> Option<u64> {
+        self.statements.iter().find_map(|statement| match statement {
+            Statement::FirstWrite(ms) => Some(*ms),
+            _ => None,
+        })
+    }
+
+    /// The node's cluster, if a restore on this node created it and it has recorded its first write.
+    pub(super) fn restored_cluster(&self) -> Option<ClusterId> {
         self.statements.iter().find_map(|statement| match statement {
             Statement::Restore(cluster_id) => Some(*cluster_id),
             _ => None,
@@ -182,6 +211,11 @@ mod tests {
             ("with the snapshot 12 of version 3", Statement::Snapshot("12 of version 3".into())),
             ("with the ancestor 000000000000000000000000000000a7", Statement::Ancestor(ClusterId(0xa7))),
             ("with the restore 000000000000000000000000000000a8", Statement::Restore(ClusterId(0xa8))),
+            (
+                "with the pending restore 000000000000000000000000000000a9",
+                Statement::PendingRestore(ClusterId(0xa9)),
+            ),
+            ("with the first write at 12", Statement::FirstWrite(12)),
             ("with the voter a:1", Statement::Voter("a:1".into())),
             ("with more", Statement::Other("more".into())),
         ] {

@@ -12,7 +12,7 @@ use raft_net::Local;
 use raft_net::connector::Connector;
 use tokio::time::{Instant, timeout};
 
-use super::contacts::{Contact, Contacts, Responses};
+use super::contacts::{Contacts, Responses};
 use super::decision::{Decision, Directory, Facts, decide};
 use super::introduction::{Introduction, Statement};
 use super::reason::Objection;
@@ -41,7 +41,7 @@ pub(crate) async fn precheck<F: Fs>(
 }
 
 /// Checks that the node may run with this directory. Returns the clusters that it was recovered from, and also adds them
-/// and any restore to `local`.
+/// and a restored cluster's other voters to `local`.
 pub(crate) async fn resume<F: Fs>(
     directory: &DataDirectory<F>,
     members: Option<&Configuration>,
@@ -84,7 +84,7 @@ async fn check_with_peers<F: Fs>(
                 .filter(|member| member.id != local.node_id && all.quorum().contains(member.id))
         });
         let voters: Vec<_> = voters.map(|voter| Statement::Voter(voter.peer_address.clone())).collect();
-        Statement::add_all(local, voters.into_iter().chain([Statement::Restore(cluster_id)]));
+        Statement::add_all(local, voters);
     }
     let (introduction, began) = (&Introduction::from_local(local), Instant::now());
     let configured =
@@ -97,24 +97,15 @@ async fn check_with_peers<F: Fs>(
     let mut contacts = Contacts::new(connector, local, addresses);
     let outlived = &outlived_clusters(&directory.side_files());
     let stored = Directory::Member { members, is_superseded: directory.is_superseded(cluster_id)?, outlived };
-    let mut responses = contacts.responses.clone();
     loop {
         match decide(Facts {
             rules,
             local: introduction,
             directory: stored,
-            responses: &responses,
+            responses: &contacts.responses,
             waited: began.elapsed(),
         }) {
-            Decision::Wait(_) => {
-                contacts.update().await;
-                // A restored node closes its greetings when it begins to serve, so keep its last response meanwhile.
-                let settled =
-                    contacts.responses.contacts.iter().filter(|(_, contact)| **contact != Contact::Dialing);
-                responses
-                    .contacts
-                    .extend(settled.map(|(address, contact)| (address.clone(), contact.clone())));
-            }
+            Decision::Wait(_) => contacts.update().await,
             Decision::Refuse(objection) => {
                 if matches!(objection, Objection::Superseded { .. }) {
                     mark_superseded(directory, cluster_id);
@@ -122,7 +113,7 @@ async fn check_with_peers<F: Fs>(
                 return Err(objection.into_error(directory.path(), remedies));
             }
             Decision::Run(_) | Decision::Create(_) | Decision::Join(_) => {
-                return Ok((ancestors, responses));
+                return Ok((ancestors, contacts.responses.clone()));
             }
         }
     }

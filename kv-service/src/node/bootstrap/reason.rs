@@ -108,8 +108,18 @@ pub(crate) enum Reason {
         target: String,
         error: String,
     },
-    /// This node was restored, and a node that belongs or leads to another cluster is in its way.
+    /// This node's restore is pending, and a member of another cluster is in its way.
     Rival {
+        peer: NodeLabel,
+        address: String,
+    },
+    /// This node's restore is pending, and so is that of a listed node, which goes first.
+    RivalRestore {
+        peer: NodeLabel,
+        address: String,
+    },
+    /// This node's restore has taken writes, and a cluster with a quorum is in its place.
+    WorkingRival {
         peer: NodeLabel,
         address: String,
     },
@@ -275,22 +285,42 @@ impl Reason {
                  keeps retrying, and will not create an empty cluster until the target answers. Mount, create or repair \
                  the target, or restart the node with another --backup-to or none"
             ),
-            Self::Rival { peer, address } => format!(
-                "this node was restored from a backup, but {peer} at {address} still runs with other data. If that node \
-                 does not exit by itself, stop it, or remove it from {}",
-                remedies.list_setting
-            ),
-            Self::RivalRunsEtcd { address } => format!(
-                "this node was restored from a backup, but the node listed as {address} runs etcd, and the two would serve \
-                 as separate clusters: stop etcd there, or correct {}",
-                remedies.list_setting
-            ),
+            Self::Rival { .. }
+            | Self::RivalRestore { .. }
+            | Self::WorkingRival { .. }
+            | Self::RivalRunsEtcd { .. } => self.explain_rival(remedies),
             _ => {
                 "this node is the only node in its initial member list, and is checking whether an existing \
                  cluster expects a member at this address"
                     .to_owned()
             }
         }
+    }
+
+    fn explain_rival(&self, remedies: &RemedyTexts) -> String {
+        let RemedyTexts { list_setting, join_instead, .. } = remedies;
+        let finding = match self {
+            Self::Rival { peer, address } => format!(
+                "{peer} at {address} still runs with other data. To go on with the backup, stop that node and move its \
+                 data aside. To keep the old cluster instead, start its other members. If that node is unrelated, remove \
+                 it from {list_setting}"
+            ),
+            Self::RivalRestore { peer, address } => format!(
+                "{peer} at {address} was restored too, and only one restore can serve. To join that node, stop this one, \
+                 {join_instead}. To go on with this node instead, stop that one and move its data aside"
+            ),
+            Self::WorkingRival { peer, address } => format!(
+                "{peer} at {address} belongs to another cluster with a quorum, and both may have acknowledged writes. \
+                 This node serves nothing meanwhile. To go on with it, stop that cluster's members and move their data \
+                 aside. To join them instead, stop this node, keep a copy of its data, {join_instead}"
+            ),
+            Self::RivalRunsEtcd { address } => format!(
+                "the node listed as {address} runs etcd, and the two would serve as separate clusters: stop etcd there, \
+                 or correct {list_setting}"
+            ),
+            _ => unreachable!("the caller has matched a rival"),
+        };
+        format!("this node was restored from a backup, but {finding}")
     }
 }
 
@@ -449,10 +479,30 @@ pub(super) fn superseded_message(
     )
 }
 
+/// Builds the operator message for a pending restore that has yielded to `rival`.
+pub(super) fn yielded_message(remedies: &RemedyTexts, rival: &str) -> String {
+    format!(
+        "this node was restored from a backup, but {rival}, so it must not serve as a second cluster. It has acknowledged \
+         no write. To join the other cluster, {}. To go back to the backup instead, stop all other members, move the data \
+         of every node aside, and restore again, since a continuous backup has newer writes by now. For a drill, use other \
+         addresses, and list only this node in {}",
+        remedies.join_instead, remedies.list_setting
+    )
+}
+
+/// Builds the operator message for a restored cluster that serves beside `rival`, another one.
+pub(super) fn second_restore_message(remedies: &RemedyTexts, rival: &str) -> String {
+    format!(
+        "{rival}, and both restored clusters have taken writes (split brain). Choose the one to keep, and stop the \
+         other. On each of its nodes, keep a copy of the data, {}",
+        remedies.join_instead
+    )
+}
+
 /// Builds the operator message for a working cluster beside which a recovered learner or a restored node serves.
 pub(super) fn second_cluster_message(remedies: &RemedyTexts, survivor: &Survivor) -> String {
     format!(
-        "{}. This node's cluster still has a quorum, so two clusters are serving clients (split brain). If that node \
+        "{}. This node's cluster still has a quorum, so two clusters have taken writes (split brain). If that node \
          was meant to replace this cluster, it has the newer writes: stop this cluster's members. If it was a \
          drill, stop that node, keep a copy of its data directory, and remove the member from this \
          cluster. Then start it with an empty data directory, and {}",

@@ -18,12 +18,12 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use super::contacts::GREETING_TIMEOUT;
 use super::decision::survivor;
 use super::introduction::Introduction;
-use super::reason::{Survivor, SurvivorKind, second_cluster_message, superseded_message};
-use crate::node::data_dir::{DataDirectory, SideFiles, SmallFile};
+use super::reason::{Survivor, SurvivorKind, second_cluster_message, superseded_message, yielded_message};
+use crate::node::data_dir::{DataDirectory, FlagMarker, SideFiles, SmallFile};
 use crate::node::remedies::RemedyTexts;
 
 /// How often to probe disconnected members.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Quorum is considered lost after this long without a leader, or five election timeouts if that is longer.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,17 +36,41 @@ pub(super) fn outlived_clusters(files: &SideFiles) -> Vec<ClusterId> {
     files.load(SmallFile::Outlived).unwrap_or_default()
 }
 
-/// Evidence that a recovery has superseded this node's cluster.
-pub(crate) struct Superseded {
-    old_cluster: ClusterId,
-    by: Survivor,
+/// Evidence that this node must not run again.
+pub(crate) enum Superseded {
+    /// A recovery or a restore has replaced the node's cluster.
+    Cluster { old_cluster: ClusterId, by: Survivor },
+    /// The node's pending restore yields to the working cluster that `rival` describes.
+    Restore { rival: String },
 }
 
 impl Superseded {
-    /// Marks the cluster as superseded so that the node cannot restart in it. Returns the message for the operator.
+    /// Leaves a marker so that the node cannot restart in its cluster. Returns the message for the operator.
     pub(crate) fn record(&self, directory: &DataDirectory<impl Fs>, remedies: &RemedyTexts) -> String {
-        mark_superseded(directory, self.old_cluster);
-        superseded_message(directory.path(), remedies, self.old_cluster, Some(&self.by))
+        match self {
+            Self::Cluster { old_cluster, by } => {
+                mark_superseded(directory, *old_cluster);
+                superseded_message(directory.path(), remedies, *old_cluster, Some(by))
+            }
+            Self::Restore { rival } => {
+                // Enforces invariant `a refusal lasts`.
+                if let Err(error) = directory.set_marker(FlagMarker::RestoreRefused, true) {
+                    tracing::error!(%error, "cannot record that the restore has yielded: do not start this node again");
+                }
+                yielded_message(remedies, rival)
+            }
+        }
+    }
+
+    /// Like [`record`](Self::record), during startup.
+    #[cfg(feature = "server")]
+    pub(crate) fn into_error(
+        self,
+        directory: &DataDirectory<impl Fs>,
+        remedies: &RemedyTexts,
+    ) -> crate::node::StartError {
+        let reason = self.record(directory, remedies);
+        crate::node::StartError::Superseded { dir: directory.path().to_owned(), reason }
     }
 }
 
@@ -58,7 +82,7 @@ pub(super) fn mark_superseded(directory: &DataDirectory<impl Fs>, cluster_id: Cl
     }
 }
 
-/// The current warning, if any, about a recovered learner that is running as a separate cluster. Shared between clones.
+/// The current warning, if any, about a recovered learner or a restored node that runs as a separate cluster. Shared between clones.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RecoveredLearner(watch::Sender<Option<(String, Instant)>>);
 
@@ -68,7 +92,7 @@ impl RecoveredLearner {
         (at.elapsed() < REPORT_TIME).then_some(text)
     }
 
-    fn set_warning(&self, text: String) {
+    pub(super) fn set_warning(&self, text: String) {
         if self.warning().is_none() {
             tracing::error!("{text}");
         }
@@ -122,19 +146,17 @@ impl SurvivorSearch {
                 continue;
             };
             if by.kind == SurvivorKind::Voter {
-                return Superseded { old_cluster, by };
+                return Superseded::Cluster { old_cluster, by };
             }
-            // Enforces the invariants `a quorum outlives a learner` and `a quorum outlives a restore`. A restored node
-            // that does not serve yet will see the leader, and yield.
-            let serves = peer.cluster_id.is_some();
-            if serves && observation.leader.is_some() && !outlived_clusters.contains(&by.cluster_id) {
+            // Enforces the invariants `a quorum outlives a learner` and `a quorum outlives a restore`.
+            if observation.leader.is_some() && !outlived_clusters.contains(&by.cluster_id) {
                 outlived_clusters.push(by.cluster_id);
                 self.files.update(SmallFile::Outlived, Some(outlived_clusters.clone())).await;
             }
             if outlived_clusters.contains(&by.cluster_id) {
                 self.learner.set_warning(second_cluster_message(self.remedies, &by));
             } else if leader_seen_at.elapsed() >= QUORUM_TIMEOUT.max(5 * self.election_timeout) {
-                return Superseded { old_cluster, by };
+                return Superseded::Cluster { old_cluster, by };
             }
         }
     }

@@ -82,6 +82,13 @@ impl<F: Fs> DataDirectory<F> {
         bump.map_or(Ok(()), |bump| self.remove(&self.path, &format!("{}{bump}", bump_prefix(cluster_id))))
     }
 
+    /// Makes a recovered learner count as a pending restore. It may be a drill, so it must stop no voter before a client
+    /// has written to it.
+    pub(crate) fn await_first_write(&self) -> Result<(), DataDirError> {
+        self.set_marker(FlagMarker::RestorePending, true)?;
+        self.set_marker(FlagMarker::RestoreServed, false)
+    }
+
     pub(crate) fn has_marker(&self, marker: FlagMarker) -> Result<bool, DataDirError> {
         self.has_file(marker.file())
     }

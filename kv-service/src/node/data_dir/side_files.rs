@@ -98,6 +98,12 @@ impl SideFiles {
         self.replace(file, Some(&encode(value)));
     }
 
+    /// Like [`store`](Self::store), for a file that the node cannot do without.
+    #[cfg(feature = "server")]
+    pub(crate) fn try_store(&self, file: SmallFile, value: &impl Serialize) -> io::Result<()> {
+        self.fs.replace(&self.dir, file.name(), Some(&encode(value)))
+    }
+
     /// Blocks on disk I/O.
     pub(crate) fn remove(&self, file: SmallFile) {
         self.replace(file, None);
@@ -105,14 +111,22 @@ impl SideFiles {
 
     /// Stores `value`, or removes the file if it is `None`. Runs on a blocking thread.
     pub(crate) async fn update(&self, file: SmallFile, value: Option<impl Serialize>) {
-        let files = self.clone();
+        self.warn_on_error(file, self.try_update(file, value).await);
+    }
+
+    /// Like [`update`](Self::update), for a file that the node cannot do without.
+    pub(crate) async fn try_update(&self, file: SmallFile, value: Option<impl Serialize>) -> io::Result<()> {
+        let Self { fs, dir } = self.clone();
         let bytes = value.map(|value| encode(&value));
-        // The task fails only if the runtime stops.
-        _ = tokio::task::spawn_blocking(move || files.replace(file, bytes.as_deref())).await;
+        tokio::task::spawn_blocking(move || fs.replace(&dir, file.name(), bytes.as_deref())).await?
     }
 
     fn replace(&self, file: SmallFile, bytes: Option<&[u8]>) {
-        if let Err(error) = self.fs.replace(&self.dir, file.name(), bytes) {
+        self.warn_on_error(file, self.fs.replace(&self.dir, file.name(), bytes));
+    }
+
+    fn warn_on_error(&self, file: SmallFile, result: io::Result<()>) {
+        if let Err(error) = result {
             tracing::warn!(
                 %error,
                 "cannot update {}, so the file will be out of date after a restart: check the disk",

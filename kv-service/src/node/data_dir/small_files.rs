@@ -61,11 +61,12 @@ small_files! {
     Adopted = "adopted-",
     /// How to find the other restored nodes, kept until their cluster has formed.
     Restored = "restored",
-    /// The node was restored from a backup, and has never served.
+    /// The node was restored from a backup, and its cluster has admitted no write. The file may hold the bounds of the
+    /// first revision.
     RestorePending = "restore-pending",
     /// The restored node has met a working cluster that expects another node in its place.
     RestoreRefused = "restore-refused",
-    /// The node's cluster began with a restore on this node.
+    /// The node's cluster began with a restore on this node, and recorded its first write at this time.
     RestoreServed = "restore-served",
     /// The newest users and roles.
     Access = "access",

@@ -344,7 +344,10 @@ impl Api {
             Lifecycle::Joining if service.cluster_id().is_none() => {
                 errors::refused(&Refusal::NotApplied(Reason::NoCluster))
             }
-            Lifecycle::Joining => errors::not_caught_up(),
+            Lifecycle::Joining => match service.rival_message() {
+                Some(message) => Status::new(Code::Unavailable, message),
+                None => errors::not_caught_up(),
+            },
             Lifecycle::Removed => errors::removed(),
             Lifecycle::Diverged => errors::diverged(),
             Lifecycle::DiskFull => errors::disk_full(),

@@ -85,6 +85,7 @@ impl Service {
         }
         let changes: Result<Vec<_>, _> = changes.into_iter().map(core_change).collect();
         let changes = changes.map_err(Refusal::MembersUnchanged)?;
+        self.admit_member_change(user).await;
         let user = self.access().describe(user);
         tracing::info!(%user, ?changes, force, "membership change requested");
         let max_silence = (!force).then_some(self.parts.election_timeout);

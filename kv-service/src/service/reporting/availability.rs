@@ -30,6 +30,8 @@ pub(crate) struct Condition {
     pub(crate) has_lost_leader: bool,
     /// The node is serving watches but has not caught up with the leader for a long time, possibly due to a hung disk.
     pub(crate) is_stuck: bool,
+    /// The node was restored, and waits because of another cluster, or has yet to look for one.
+    pub(crate) has_rival: bool,
     /// The node has proof that it is no longer a member of its cluster.
     pub(crate) is_removed: bool,
     /// The node's newest configuration does not list it. That is also true while it joins.

@@ -14,7 +14,7 @@ use crate::service::{Condition, Service};
 /// Whether the node can serve keys, or why not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lifecycle {
-    /// The node has not caught up with a leader since it started.
+    /// The node has not caught up with a leader since it started, or was restored and waits because of another cluster.
     Joining,
     Serving,
     /// The node is missing from the newest member list that it knows.
@@ -37,13 +37,18 @@ impl Condition {
             Lifecycle::Removed
         } else if self.is_disk_full {
             Lifecycle::DiskFull
-        } else if !self.has_caught_up {
+        } else if !self.has_caught_up || self.has_rival {
             Lifecycle::Joining
         } else if self.is_unlisted {
             Lifecycle::Removed
         } else {
             Lifecycle::Serving
         }
+    }
+
+    /// Whether the node's keys may be wrong, or not those of the cluster that its clients mean.
+    pub(in crate::service) const fn refuses_keys(&self) -> bool {
+        self.has_diverged || self.lacks_memory || self.has_rival
     }
 
     /// Whether a wait for new entries would last until an operator adds memory or disk space.
@@ -55,6 +60,11 @@ impl Condition {
 impl Service {
     pub(crate) fn lifecycle(&self) -> Lifecycle {
         self.health().current().lifecycle()
+    }
+
+    /// Why a restored node waits.
+    pub(crate) fn rival_message(&self) -> Option<String> {
+        self.parts.unavailable_reason.borrow().clone().filter(|_| self.health().current().has_rival)
     }
 
     /// Refuses local reads until the node has caught up. Clients retry the refusal within their deadline, at any member.
@@ -77,6 +87,7 @@ impl Service {
     pub(crate) async fn track_lifecycle(&self) {
         tokio::select! {
             biased;
+            never = self.track_rivals() => never,
             _ = async { tokio::join!(self.track_member_list(), self.catch_up_once(), self.track_full_disk()) } => {}
             never = self.track_memory() => never,
         }
@@ -100,6 +111,14 @@ impl Service {
             if observed.changed().await.is_err() {
                 return;
             }
+        }
+    }
+
+    async fn track_rivals(&self) -> ! {
+        loop {
+            let is_held = self.parts.shared.restore.is_held();
+            self.health().update(|condition| condition.has_rival = is_held);
+            self.parts.shared.restore.wait_until_held_is(!is_held).await;
         }
     }
 

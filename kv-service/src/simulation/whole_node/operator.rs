@@ -7,10 +7,12 @@
 //! * `NodeRuns`: a node stops only if its cluster was recovered without it, if it has no cluster, or if it refuses a
 //!   recovery.
 //! * `MajorityRuns`: a healthy majority stops only if one of its voters was recovered while partitioned from it, or was
-//!   recovered with the `others_are_lost` override.
+//!   recovered with the `others_are_lost` override. A restore stops no member before a client has written to it.
 //! * `OneProcess`: a clone of a member never replaces the original.
 //! * `OneCluster`: a node that has seen evidence of a recovery or a wipe never causes split brain, and after a
 //!   mistaken restore ([`restores`]) exactly one side takes writes.
+//! * `PendingRestore`: a restore takes its first write only while no old member answers.
+//! * `RisingRevisions`: a restored cluster's revisions are above those of all earlier restores.
 //! * `MonotonicReads`: the revision of a machine's reads falls only if its cluster id changes.
 //! * `Progress`: after the faults, each running member completes a put, and the others read it.
 //! * `Readiness`: a node that keeps reporting ready can complete a put. It stays ready while commits are merely slow, and
@@ -23,7 +25,7 @@ mod restores;
 mod routine;
 mod steps;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raft_core::types::ClusterId;
@@ -71,8 +73,13 @@ struct Operator<'a> {
     members: Vec<usize>,
     cluster: Option<ClusterId>,
     /// Clusters whose nodes may stop because a recovery has superseded them. One of their voters was recovered on its
-    /// own machine, either while partitioned or with `others_are_lost`. Both sides of a mistaken restore are here too.
+    /// own machine, either while partitioned or with `others_are_lost`. Restores that may yield are here too, and the
+    /// clusters that a written restore supersedes.
     recovered: BTreeSet<ClusterId>,
+    /// The restored clusters that chose their first revision, and have yet to acknowledge a put.
+    restored: BTreeSet<ClusterId>,
+    /// The highest revision that each of the others has acknowledged.
+    restored_revisions: BTreeMap<ClusterId, i64>,
     next_fault_at: Duration,
     faults_end_at: Duration,
     /// When DNS will be updated with every machine's current address.
@@ -90,6 +97,8 @@ pub(super) fn run(world: &mut World, deployment: Deployment) -> SimResult {
         members,
         cluster,
         recovered,
+        restored: BTreeSet::new(),
+        restored_revisions: BTreeMap::new(),
         next_fault_at,
         faults_end_at,
         dns_update_at,

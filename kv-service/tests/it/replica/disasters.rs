@@ -40,6 +40,11 @@ async fn a_backup_starts_one_new_cluster() {
     assert_eq!(restore(0, "new").await, Ok(saved));
 
     let first = site.start(0, "new", |_, _| {}).await;
+    let old = site.start(1, "", |_, _| {}).await;
+    let waits = async || first.problems().iter().any(|it| it.message.contains("still runs")).then_some(());
+    crate::cluster::eventually("the restored replica to wait", waits).await;
+    old.stop().await.unwrap();
+    assert_eq!(first.execute(&0).await, Ok(5));
     let (old, extra) = options(&site, 1, "");
     let returned = super::builder(old, extra).start(super::Counter::default()).await;
     assert!(returned.map(drop).unwrap_err().to_string().contains("was restored from a backup"));
@@ -57,6 +62,30 @@ async fn a_backup_starts_one_new_cluster() {
     }
     restore(0, "again").await.unwrap();
     assert!(site.start(0, "again", |_, _| {}).await.node().observe().borrow().term > lost_term);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_replica_that_has_executed_nothing_gives_way_to_the_old_quorum() {
+    let site = TestSite::new(3);
+    let replicas = site.start_three().await;
+    let path = site.dir.path().join("backup");
+    replicas[0].execute(&5).await.unwrap();
+    replicas[0].save_backup(&path).await.unwrap();
+    replicas[0].execute(&1).await.unwrap();
+    for replica in &replicas {
+        assert_eq!(sum(replica).await, 6);
+    }
+    for replica in replicas {
+        replica.stop().await.unwrap();
+    }
+    let (new, extra) = options(&site, 0, "new");
+    restore_backup(&path, &new, &extra).await.unwrap();
+    let restored = site.start(0, "new", |_, _| {}).await;
+    assert_eq!(sum(&restored).await, 5);
+
+    let old = [site.start(1, "", |_, _| {}).await, site.start(2, "", |_, _| {}).await];
+    assert!(restored.stopped().await.reason.contains("must not serve as a second cluster"));
+    assert_eq!(old[0].execute(&1).await, Ok(7));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -109,8 +109,18 @@ fn member_cases() -> Vec<(&'static str, &'static str, Case)> {
             [unreachable_peer(), unreachable_peer()],
         )
     };
+    let pending = |number| Introduction {
+        id: NodeId::new(number + 10).unwrap(),
+        statements: vec![Statement::PendingRestore(NEW)],
+        ..member_of(number, NEW)
+    };
     let existing = "existing";
     vec![
+        (
+            existing,
+            "restored nodes that have taken no write",
+            member([responded(pending(2)), responded(pending(3))]),
+        ),
         (existing, "all are unreachable", member([unreachable_peer(), unreachable_peer()])),
         (
             existing,
@@ -169,7 +179,7 @@ fn restored_peer_cases() -> Vec<(&'static str, &'static str, Case)> {
     vec![
         (
             existing,
-            "a restored node has a voter's name and address, and the others lack a quorum",
+            "a restored node with a voter's name and address has taken a write, and the others lack a quorum",
             member([responded(member_of(2, OLD)), responded(restored())]),
         ),
         (
@@ -179,12 +189,12 @@ fn restored_peer_cases() -> Vec<(&'static str, &'static str, Case)> {
         ),
         (
             existing,
-            "a restored node has a voter's name and address, but its cluster has a voter here",
+            "the same, but the restored cluster has a voter here",
             member([unreachable_peer(), responded(with_voter_here)]),
         ),
         (
             existing,
-            "a restored node has a voter's address, but another name",
+            "the same, but the restored node has another name",
             member([unreachable_peer(), responded(Introduction { name: "drill".to_owned(), ..restored() })]),
         ),
     ]

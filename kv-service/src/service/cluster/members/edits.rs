@@ -72,6 +72,7 @@ impl Service {
         deadline: Instant,
     ) -> Result<EditResult, Refusal> {
         self.check_operator(user).await?;
+        self.admit_member_change(user).await;
         // Do a linearizable read first, so that an edit is never denied because of stale membership.
         let confirmed = self.parts.node.read(Consistency::Linearizable, |_store| ()).await;
         confirmed.map_err(|error| self.read_refusal(error))?;

@@ -68,7 +68,11 @@ impl Operator<'_> {
 
     pub(super) fn put(&mut self, machine: usize, key: &str) -> SimResult<bool> {
         let request = PutRequest { key: Bytes::from(key.to_owned()), ..PutRequest::default() };
-        Ok(self.call::<PutResponse>(machine, "etcdserverpb.KV/Put", request)?.is_some())
+        let Some(response) = self.call::<PutResponse>(machine, "etcdserverpb.KV/Put", request)? else {
+            return Ok(false);
+        };
+        self.check_revision(machine, response.header.unwrap_or_default().revision);
+        Ok(true)
     }
 
     pub(super) fn has_key(&mut self, machine: usize, key: &str) -> SimResult<Option<bool>> {

@@ -128,7 +128,10 @@ impl Operator<'_> {
         self.set_partitioned(learner, true);
         self.force_new_cluster(learner)?;
         self.set_partitioned(learner, false);
-        self.wait(RECOVERY_DETECTION_TIME)?;
+        if self.world.dice.chance(500) {
+            self.run_until("the drill takes a write", |this| this.put(learner, "drill"))?;
+            self.wait(RECOVERY_DETECTION_TIME)?;
+        }
         self.begin_faults();
         for machine in self.members.clone() {
             self.stop(machine);

@@ -11,6 +11,7 @@ use crate::CLUSTER_VERSION;
 use crate::backup::{RestoreOptions, restored_state};
 use crate::simulation::whole_node::backup::RETENTION;
 use crate::simulation::whole_node::network::NODES;
+use crate::simulation::whole_node::target::true_ms;
 
 const STEPS: usize = 3;
 const DAY: Duration = Duration::from_hours(24);
@@ -235,7 +236,8 @@ impl Routine<'_> {
             ..RestoreOptions::default()
         };
         self.choose_upgrade_trial();
-        self.operator.restore_members(&restored_state(backup, &options))
+        let (store, floor) = restored_state(backup, &options, true_ms(self.operator.world.now));
+        self.operator.restore_members(&store, floor)
     }
 
     fn idle(&mut self) -> SimResult {

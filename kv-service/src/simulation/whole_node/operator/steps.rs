@@ -15,6 +15,7 @@ use crate::node::data_dir::{DataDirectory, FORMAT, FlagMarker};
 use crate::simulation::whole_node::ledger::require;
 use crate::simulation::whole_node::network::NODES;
 use crate::store::Store;
+use crate::store::revision_clock::RevisionFloor;
 
 /// After a recovery, an old member that can reach the recovered node must stop within this time (see docs/backup.md).
 pub(super) const RECOVERY_DETECTION_TIME: Duration = Duration::from_secs(10);
@@ -23,7 +24,7 @@ type Step<O> = fn(&mut O) -> SimResult;
 
 impl Operator<'_> {
     pub(super) fn random_change(&mut self) -> SimResult {
-        let steps: [(&str, Step<Self>); 19] = [
+        let steps: [(&str, Step<Self>); 22] = [
             ("add", Self::grow),
             ("remove", Self::shrink),
             ("move", Self::relocate),
@@ -36,6 +37,9 @@ impl Operator<'_> {
             ("restore on each machine", Self::restore_on_each_machine),
             ("restore beside running members", Self::restore_beside_running_members),
             ("start old members after a restore", Self::restore_and_start_old_members),
+            ("leave a restore unstarted", Self::leave_restore_unstarted),
+            ("run a restore drill", Self::run_restore_drill),
+            ("restore twice", Self::restore_twice),
             ("start over", Self::start_over),
             ("forget a flag", Self::leave_recovery_flag_set),
             ("override", Self::override_refusal),
@@ -364,20 +368,33 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// Restores the same backup on all members. Sometimes one member is left out and keeps running.
+    /// Restores the same backup on all members. Sometimes one member is left out and keeps running for a while.
     fn restore(&mut self) -> SimResult {
         self.count("restores");
         self.begin_faults();
         if self.world.dice.chance(500) {
-            let forgotten = self.any_member();
-            self.members = self.members_except(forgotten);
-            self.recovered.extend(self.cluster);
+            return self.restore_empty_backup();
         }
-        self.restore_members(&empty_backup())
+        let forgotten = self.any_member();
+        self.members = self.members_except(forgotten);
+        self.recovered.extend(self.cluster);
+        let (store, floor) = empty_backup();
+        self.start_restored_members(&store, Some(floor))?;
+        self.wait_up_to(4000)?;
+        // The restored nodes wait for this.
+        self.stop(forgotten);
+        self.await_new_cluster()?;
+        self.restored.extend(self.cluster);
+        Ok(())
     }
 
     /// Starts all members as a new cluster with this state.
-    pub(super) fn restore_members(&mut self, store: &Store) -> SimResult {
+    pub(super) fn restore_members(&mut self, store: &Store, floor: Option<RevisionFloor>) -> SimResult {
+        self.start_restored_members(store, floor)?;
+        self.await_new_cluster()
+    }
+
+    fn start_restored_members(&mut self, store: &Store, floor: Option<RevisionFloor>) -> SimResult {
         let members = self.members.clone();
         let address = |machine: &usize| self.world.nodes[*machine].config.network.peer_address.to_string();
         let join: Vec<_> = members.iter().map(address).collect();
@@ -387,7 +404,7 @@ impl Operator<'_> {
             let directory = DataDirectory::lock_on(node.fs.clone(), &node.config.dir).unwrap();
             write_state(&directory, &node.config.log, store.stats().applied_index, store.freeze()).unwrap();
             let peer_address = node.config.network.peer_address.to_string();
-            Seed { digest: "file".to_owned(), token: None, peer_address, join: join.clone() }
+            Seed { digest: "file".to_owned(), token: None, peer_address, join: join.clone(), floor }
                 .write(&directory)
                 .unwrap();
             directory.set_marker(FlagMarker::RestorePending, true).unwrap();
@@ -396,7 +413,7 @@ impl Operator<'_> {
             self.start_with_join_list(machine, &members);
             self.wait_up_to(1000)?;
         }
-        self.await_new_cluster()
+        Ok(())
     }
 
     /// Simulates quorum loss, then restarts all members with empty disks. One old member keeps running for a while.

@@ -1,0 +1,53 @@
+//! Keeps a pending restore from starting while it has a rival. Its leases then do not age, and it begins no backup chain.
+
+use std::collections::BTreeSet;
+
+use raft_net::connector::Listener;
+use raft_net::{GreetingObserver, answer_greetings};
+use tokio::time::{Instant, sleep};
+
+use super::rivals::{Lookout, Place, Verdict};
+use super::watch::is_written_elsewhere;
+use crate::node::bootstrap::WaitLogger;
+use crate::node::bootstrap::contacts::GREETING_INTERVAL;
+use crate::node::bootstrap::decision::LONE_FOUNDER_WAIT;
+use crate::node::bootstrap::introduction::Introduction;
+use crate::node::bootstrap::survivors::Superseded;
+
+impl Lookout {
+    /// Returns when the node may start, which is at once unless its restore is pending. Fails if the restore must yield.
+    pub(crate) async fn await_turn(
+        mut self,
+        listener: &mut dyn Listener,
+        mut logger: WaitLogger<'_>,
+    ) -> Result<(), Superseded> {
+        let restore = self.restore.clone();
+        if !restore.is_pending() {
+            return Ok(());
+        }
+        let announced = restore.announced(&self.local);
+        let place = Place { local: Introduction::from_local(&announced), is_sole_voter: false };
+        let listed: BTreeSet<_> = place.local.others().cloned().collect();
+        let began = Instant::now();
+        let turn = async {
+            loop {
+                // Old members that this node does not list have dialled it by now.
+                let has_listened = began.elapsed() >= LONE_FOUNDER_WAIT;
+                let survey = self.look(&place, listed.clone(), |reason| logger.log(reason.clone())).await;
+                match &survey.verdict {
+                    _ if is_written_elsewhere(&place, &survey) => return Ok(()),
+                    Verdict::Yield(rival) => return Err(Superseded::Restore { rival: rival.clone() }),
+                    Verdict::Wait(reason) => logger.log(reason.clone()),
+                    _ if has_listened => return Ok(()),
+                    _ => {}
+                }
+                sleep(GREETING_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            result = turn => result,
+            never = answer_greetings(listener, &announced, move |hello| drop(restore.greeted(hello))) => never,
+        }
+    }
+}
