@@ -59,9 +59,9 @@ use crate::node::wiring::{NodeParts, RunningNode, transfer_leadership};
 use crate::node::{calls, peer_records};
 use crate::server::{Monitoring, Policy, Server, ServerContext, await_candidate_removal, startup};
 use crate::service::{self, Budget, Health, Service, Shared};
+use crate::store::Store;
 use crate::store::journal::{Journal, MAX_JOURNAL_BYTES};
 use crate::store::wall_clock::WallClock;
-use crate::store::{SharedAccess, Store};
 use crate::tasks::clock::ClusterClock;
 use crate::tasks::notifier::{MAX_RETAINED_BYTES, Notifier};
 use crate::tasks::retention::Quota;
@@ -153,20 +153,27 @@ pub(crate) struct Daemon<F: Fs = StdFs> {
     directory: DataDirectory<F>,
 }
 
+/// Also returns the journal, if the node has a continuous backup.
 fn shared_state(
     host: &impl BackupHost,
     config: &Config,
-    journal: Option<&Journal>,
-    (access, memory): (SharedAccess, &Memory),
+    prepared: &PreparedNode<impl Fs>,
+    memory: &Memory,
     health: Health,
     workers: Workers,
-) -> Shared {
-    let clock = ClusterClock::new(host.clock(), journal.map(|journal| journal.clock().clone()));
+) -> (Shared, Option<Journal>) {
+    let journal = config.backup.is_some().then(|| new_journal(host, config, memory));
+    let clock = ClusterClock::new(host.clock(), journal.as_ref().map(|journal| journal.clock().clone()));
     let quota = Quota::new(config.service.retention.quota);
     let activity = Arc::clone(memory.activity());
     let watches =
         Notifier::with_max_retained_bytes(Limit::cap_buffer(config.memory.limit, MAX_RETAINED_BYTES, 32));
-    Shared { clock, quota, watches, access, activity, health, workers, ..Shared::default() }
+    let access = prepared.access.clone();
+    let restore = prepared.restore.clone();
+    (
+        Shared { clock, quota, watches, access, activity, health, restore, workers, ..Shared::default() },
+        journal,
+    )
 }
 
 fn new_journal(host: &impl BackupHost, config: &Config, memory: &Memory) -> Journal {
@@ -251,20 +258,9 @@ impl<F: Fs> Daemon<F> {
         let mut probes = probe_responder(&config, &wait_reason, limits);
         let peer = (&ports.network, &mut *ports.peer);
         let prepare = PreparedNode::prepare(host, &config, &dir, peer, &channels.0, (&wait_reason, &memory));
-        let PreparedNode {
-            directory,
-            opened,
-            local,
-            profile,
-            transport,
-            ancestors,
-            access,
-            restore,
-            preloaded,
-        } = probes.during(&mut *ports.client, &mut metrics, prepare).await?;
-        let journal = config.backup.is_some().then(|| new_journal(host, &config, &memory));
-        let shared = shared_state(host, &config, journal.as_ref(), (access, &memory), ports.health, workers);
-        let shared = Shared { restore, ..shared };
+        let prepared = probes.during(&mut *ports.client, &mut metrics, prepare).await?;
+        let (shared, journal) = shared_state(host, &config, &prepared, &memory, ports.health, workers);
+        let PreparedNode { directory, opened, local, profile, transport, ancestors, .. } = prepared;
         let node_parts = NodeParts {
             opened,
             files: directory.side_files(),
@@ -277,7 +273,7 @@ impl<F: Fs> Daemon<F> {
             raft: config.raft,
             snapshots: config.snapshots,
         };
-        let store = shared_store(&shared).with_journal(journal.clone()).with_preloaded(preloaded);
+        let store = shared_store(&shared).with_journal(journal.clone()).with_preloaded(prepared.preloaded);
         let tags = Tags::new(host.seed());
         let RunningNode { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
             node_parts.start(host, store, service::tag_observers(&tags), early_load::wrap(&memory))?;

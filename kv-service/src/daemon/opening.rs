@@ -29,7 +29,7 @@ use crate::config::{Config, MembershipConfig, Url};
 use crate::membership::newcomer::StartingNode;
 use crate::membership::roster::{self, Details};
 use crate::memory::Memory;
-use crate::node::bootstrap::{self, Lookout, Origin, Restore, Rules, WaitLogger, WaitReasonSender};
+use crate::node::bootstrap::{self, Lookout, Restore, Rules, WaitReasonSender};
 use crate::node::data_dir::{DataDirError, DataDirectory, FlagMarker, Opened, Peers};
 use crate::node::network::Network;
 use crate::node::{Host, promise};
@@ -118,11 +118,7 @@ impl<F: Fs> PreparedNode<F> {
         let access = access_file::load(directory.side_files(), &opened.recovered, config);
         let preloaded = preload.finish(&directory, &opened, memory, wait_reason).await;
         let lookout = Lookout::new(&restore, &local, connector, rivals::query_cluster);
-        let logger = WaitLogger::new(wait_reason, remedies, Origin::Flags);
-        lookout
-            .await_turn(peer_listener, logger)
-            .await
-            .map_err(|rival| rival.into_error(&directory, remedies))?;
+        lookout.await_turn(peer_listener, &directory, wait_reason, remedies).await?;
         Ok(Self { directory, opened, local, profile, transport, ancestors, access, restore, preloaded })
     }
 }
@@ -165,11 +161,10 @@ fn inspect(directory: &DataDirectory<impl Fs>, config: &Config) -> Result<PlanIn
 }
 
 fn transport_options(config: &Config, network: &Network, restore: &Restore) -> raft_net::ExtraOptions {
-    let mut options = raft_net::ExtraOptions::default();
+    let mut options = restore.transport_options();
     options.addresses_need_certificate = config.network.advertised().peer.is_encrypted();
     options.connectors.clone_from(&network.per_member);
     options.other_addresses = roster::peer_addresses;
-    options.greetings = Some(Arc::new(restore.clone()));
     options
 }
 

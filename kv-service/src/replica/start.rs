@@ -7,6 +7,7 @@ use raft_core::block::Block;
 use raft_core::fs::StdFs;
 use raft_core::node::{self, Hooks, NodeHandle, NodeTask};
 use raft_core::state_machine::StateMachine;
+use raft_log::Reserve;
 use raft_net::Local;
 use raft_net::connector::Listener;
 use tokio::sync::{broadcast, watch};
@@ -129,9 +130,7 @@ fn launch<M: StateMachine>(
         traffic,
         resources: Resources::new(rpc_server, port, Arc::clone(&directory)),
     };
-    replica.resources.spawn(disk_space::run(StdFs, directory.path().into(), node, log_reserve));
-    replica.resources.spawn(addresses.run());
-    replica.resources.spawn(requests.seek_leadership(directory.side_files()));
+    replica.spawn_upkeep(&directory, log_reserve, addresses, requests);
     replica.spawn_checks(replay, snapshot_version);
     replica.spawn_lifecycle_task(&directory, extra.create_at_once, wait_reason_tx);
     Ok(replica)
@@ -155,6 +154,23 @@ fn watch_exit<M: StateMachine>(
 }
 
 impl<M: StateMachine> Replica<M> {
+    fn spawn_upkeep(
+        &self,
+        directory: &DataDirectory,
+        log_reserve: Reserve,
+        addresses: Arc<AddressRecorder<M>>,
+        requests: Arc<RequestHandler<M>>,
+    ) {
+        self.resources.spawn(disk_space::run(
+            StdFs,
+            directory.path().into(),
+            self.node().clone(),
+            log_reserve,
+        ));
+        self.resources.spawn(addresses.run());
+        self.resources.spawn(requests.seek_leadership(directory.side_files()));
+    }
+
     fn spawn_checks(&self, replay: Replay, snapshot_version: u32) {
         let Proposer { node, forwarder, .. } = &self.proposer;
         let comparison_task = Arc::clone(&self.comparison).run(replay);
@@ -347,8 +363,6 @@ async fn prepare(
     directory.add_format(FORMAT)?;
     promise::wait_out_previous_lease(&directory.side_files(), &raft).await;
     let restore = Restore::load(&directory, &local, members.as_ref())?;
-    let mut transport = raft_net::ExtraOptions::default();
-    transport.greetings = Some(Arc::new(restore.clone()));
     let connected = NodeParts {
         max_incoming: raft_net::Options::default().max_incoming,
         opened,
@@ -356,7 +370,7 @@ async fn prepare(
         local,
         connector,
         listener,
-        transport,
+        transport: restore.transport_options(),
         channels,
         raft,
         snapshots,

@@ -120,6 +120,13 @@ impl Restore {
         })))
     }
 
+    /// The options with which a transport announces the restore.
+    pub(crate) fn transport_options(&self) -> raft_net::ExtraOptions {
+        let mut options = raft_net::ExtraOptions::default();
+        options.greetings = Some(Arc::new(self.clone()));
+        options
+    }
+
     /// Whether a client's write or membership change must wait for [`admit_write`](Self::admit_write).
     pub(crate) fn delays_writes(&self) -> bool {
         *self.0.admission.borrow() != Admission::default()

@@ -41,8 +41,8 @@ async fn a_backup_starts_one_new_cluster() {
 
     let first = site.start(0, "new", |_, _| {}).await;
     let old = site.start(1, "", |_, _| {}).await;
-    let waits = async || first.problems().iter().any(|it| it.message.contains("still runs")).then_some(());
-    crate::cluster::eventually("the restored replica to wait", waits).await;
+    let waits = async || first.problem().filter(|text| text.contains("still runs with other data"));
+    eventually("the restored replica to wait", waits).await;
     old.stop().await.unwrap();
     assert_eq!(first.execute(&0).await, Ok(5));
     let (old, extra) = options(&site, 1, "");

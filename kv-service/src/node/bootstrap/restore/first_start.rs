@@ -2,25 +2,31 @@
 
 use std::collections::BTreeSet;
 
+use raft_core::fs::Fs;
 use raft_net::connector::Listener;
 use raft_net::{GreetingObserver, answer_greetings};
 use tokio::time::{Instant, sleep};
 
 use super::rivals::{Lookout, Place, Verdict};
 use super::watch::is_written_elsewhere;
-use crate::node::bootstrap::WaitLogger;
+use crate::node::StartError;
 use crate::node::bootstrap::contacts::GREETING_INTERVAL;
 use crate::node::bootstrap::decision::LONE_FOUNDER_WAIT;
 use crate::node::bootstrap::introduction::Introduction;
 use crate::node::bootstrap::survivors::Superseded;
+use crate::node::bootstrap::{Origin, WaitLogger, WaitReasonSender};
+use crate::node::data_dir::DataDirectory;
+use crate::node::remedies::RemedyTexts;
 
 impl Lookout {
     /// Returns when the node may start, which is at once unless its restore is pending. Fails if the restore must yield.
     pub(crate) async fn await_turn(
         mut self,
         listener: &mut dyn Listener,
-        mut logger: WaitLogger<'_>,
-    ) -> Result<(), Superseded> {
+        directory: &DataDirectory<impl Fs>,
+        wait_reason: &WaitReasonSender,
+        remedies: &RemedyTexts,
+    ) -> Result<(), StartError> {
         let restore = self.restore.clone();
         if !restore.is_pending() {
             return Ok(());
@@ -28,6 +34,7 @@ impl Lookout {
         let announced = restore.announced(&self.local);
         let place = Place { local: Introduction::from_local(&announced), is_sole_voter: false };
         let listed: BTreeSet<_> = place.local.others().cloned().collect();
+        let mut logger = WaitLogger::new(wait_reason, remedies, Origin::Flags);
         let began = Instant::now();
         let turn = async {
             loop {
@@ -46,7 +53,7 @@ impl Lookout {
         };
         tokio::select! {
             biased;
-            result = turn => result,
+            result = turn => result.map_err(|superseded| superseded.into_error(directory, remedies)),
             never = answer_greetings(listener, &announced, move |hello| drop(restore.greeted(hello))) => never,
         }
     }
