@@ -14,6 +14,9 @@ use crate::input::text::without_mark;
 /// of etcdctl, whose `key` and `value` are in base64.
 const FORMAT: &str = "kvctl";
 
+/// The fields of etcd's message, as a printer writes them that includes a lease of 0.
+const ETCD_FIELDS: [&str; 6] = ["key", "create_revision", "mod_revision", "version", "value", "lease"];
+
 /// The fields that releases without [`FORMAT`] write before `lease`. etcd's tools put `value` after the revisions.
 const UNMARKED_FIELDS: [&str; 5] = ["key", "value", "create_revision", "mod_revision", "version"];
 
@@ -158,8 +161,13 @@ fn decode_entry(line: Line, json: &[u8]) -> Result<Entry, LineError> {
         || line.format.as_deref() == Some(FORMAT)
         || line.key_b64.is_some()
         || line.value_b64.is_some();
+    let has_etcdctl_fields = match line.mod_revision {
+        None => false,
+        Some(_) if is_ours => line.lease.is_some() && field_names(json)? == ETCD_FIELDS,
+        Some(_) => field_names(json)? != UNMARKED_FIELDS,
+    };
     Ok(Entry {
-        has_etcdctl_fields: !is_ours && line.mod_revision.is_some() && field_names(json)? != UNMARKED_FIELDS,
+        has_etcdctl_fields,
         is_leased: line.lease.is_some_and(|lease| lease != 0 && lease != "0"),
         key: decode_field("key", line.key, line.key_b64)?,
         value: decode_field("value", line.value, line.value_b64)?,

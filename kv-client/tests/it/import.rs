@@ -51,7 +51,9 @@ fn the_fields_of_a_line_decide_whether_it_is_text() {
     let ordinary = r#"{"key":"a","value":"1"}"#;
     let of_etcdctl = r#"{"key":"YS9i","create_revision":2,"mod_revision":2,"version":1,"value":"MQ=="}"#;
     let sorted = r#"{"create_revision":2,"key":"YS9i","mod_revision":2,"value":"MQ==","version":1}"#;
-    for line in [of_etcdctl, sorted] {
+    let with_lease =
+        r#"{"key":"YS9i","create_revision":2,"mod_revision":2,"version":1,"value":"MQ==","lease":0}"#;
+    for line in [of_etcdctl, sorted, with_lease] {
         import(&bed, &[], &format!("{ordinary}\n{line}"))
             .exits_with(1)
             .stderr_contains("line 2: the pair has");

@@ -26,7 +26,8 @@ impl Setup {
         };
         text += "Then add the other nodes, one at a time: move the data aside, ";
         text += if self.has_machines {
-            "start the node with its unchanged config file, and add it with the root.context from kvd init.\n"
+            "start the node with its unchanged config file, and add it with the root.context from kvd init. If the data has a \
+             root with another password, that password applies.\n"
         } else {
             "start the node with these options in place of its --join, and add it. (Without --join-existing, nodes that \
              list only each other would create a cluster of their own.) A service needs them in its config file. With TLS \

@@ -209,12 +209,20 @@ fn start_archiver<H: BackupHost>(
     directory: &DataDirectory<H::Fs>,
     archive: Option<(BackupConfig, Journal)>,
     node: &NodeHandle<Store>,
-    Shared { clock, workers, .. }: &Shared,
+    Shared { clock, restore, workers, .. }: &Shared,
 ) -> Option<Archiver> {
     let (settings, journal) = archive?;
     let settings = BackupConfig { data_dir: directory.path().to_owned(), ..settings };
     let fs = directory.fs().clone();
-    Some(Archiver::start(host, fs, settings, node.clone(), journal, clock.clone(), workers))
+    Some(Archiver::start(
+        host,
+        fs,
+        settings,
+        node.clone(),
+        journal,
+        (clock.clone(), restore.clone()),
+        workers,
+    ))
 }
 
 fn probe_responder(

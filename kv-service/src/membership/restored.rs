@@ -82,45 +82,44 @@ fn cluster_id_write(cluster_id: ClusterId) -> Write {
     Write { id: WriteId::default().next(), hard_state, ..Write::default() }
 }
 
-/// Whether the consensus module has never run with the restored directory.
-fn is_untouched(opened: &Opened<impl Fs>) -> bool {
-    opened.recovered.last == opened.newest_snapshot().last && opened.recovered.hard_state.current_term == TERM
-}
-
-/// Opens the log, and performs the write that `plan` returns if the directory is untouched.
-async fn write_once<F: Fs>(
+/// Opens the log, and performs the write that `plan` returns, unless the consensus module has run with this directory.
+/// Returns whether it has not.
+async fn write_before_first_run<F: Fs>(
     directory: &DataDirectory<F>,
     log: LogOptions,
-    plan: impl AsyncFnOnce(LogIndex, u32) -> Result<Write, StartError>,
-) -> Result<(), StartError> {
+    plan: impl AsyncFnOnce(&Opened<F>) -> Result<Option<Write>, StartError>,
+) -> Result<bool, StartError> {
     let (sinks, errors) = error_sinks();
     let opened =
         directory.run_blocking(move |directory| directory.open(&log, &sinks, Peers::Unknown)).await?;
-    if !is_untouched(&opened) {
-        return Ok(());
+    if opened.recovered.hard_state.current_term != TERM {
+        return Ok(false);
     }
-    let version = opened.configuration().map_or(INITIAL_CLUSTER_VERSION, Configuration::cluster_version);
-    let write = plan(opened.recovered.last.index.next(), version).await?;
-    opened.write(write);
-    let Ok(error) = errors.try_recv() else { return Ok(()) };
+    if let Some(write) = plan(&opened).await? {
+        opened.write(write);
+    }
+    let Ok(error) = errors.try_recv() else { return Ok(true) };
     let reason = format!("{error}; check the disk, and start this node again");
     Err(StartError::Join { dir: directory.path().to_owned(), reason })
 }
 
-/// Chooses the first revision of a node that was restored as the only member, if that is due.
-pub(super) async fn choose_first_revision(node: &StartingNode<'_, impl Fs>) -> Result<(), StartError> {
+/// Chooses the first revision of a node that was restored as the only member. A start that only waits for a rival does not
+/// count, so each start chooses again until the node has held an election.
+pub(super) async fn choose_first_revision<F: Fs>(node: &StartingNode<'_, F>) -> Result<(), StartError> {
     let files = node.directory.side_files();
     // A restore that keeps its revisions leaves an empty file.
     let Ok(Some(Some(floor))) = files.try_load(SmallFile::RestorePending) else { return Ok(()) };
-    let plan = async |index, _version| {
+    let system_clock = node.system_clock.clone();
+    let plan = async move |opened: &Opened<F>| {
         let mut block = BlockBuilder::new();
-        first_revision::push_entry(&mut block, floor, (node.system_clock)());
-        let append = block.finish(index, TERM).into_iter().collect();
-        Ok(Write { id: WriteId::default().next(), append, ..Write::default() })
+        first_revision::push_entry(&mut block, floor, system_clock());
+        let append = block.finish(opened.recovered.last.index.next(), TERM).into_iter().collect();
+        Ok(Some(Write { id: WriteId::default().next(), append, ..Write::default() }))
     };
-    write_once(node.directory, *node.log, plan).await?;
-    // This only saves later starts from opening the log twice.
-    files.update(SmallFile::RestorePending, Some(None::<RevisionFloor>)).await;
+    if !write_before_first_run(node.directory, *node.log, plan).await? {
+        // This only saves later starts from opening the log twice.
+        files.update(SmallFile::RestorePending, Some(None::<RevisionFloor>)).await;
+    }
     Ok(())
 }
 
@@ -156,7 +155,13 @@ impl Seed {
     ) -> Result<(), StartError> {
         let directory = node.directory;
         let log = *node.log;
-        let plan = async move |index, version| {
+        let plan = async move |opened: &Opened<F>| {
+            let last = opened.recovered.last;
+            if last != opened.newest_snapshot().last {
+                return Ok(None);
+            }
+            let version =
+                opened.configuration().map_or(INITIAL_CLUSTER_VERSION, Configuration::cluster_version);
             let Self { digest, token, peer_address, join, floor } = self;
             let mut local = Local { peer_address, join, ..local };
             // Each member may have seen another end of a continuous backup, so only the floor's presence must match.
@@ -167,15 +172,15 @@ impl Seed {
             let contacts = Contacts::new(node.connector, &local, others);
             match node.decide(&local, Directory::Restored { version }, contacts).await? {
                 Decision::Create(configuration) => {
-                    Ok(founding_write(&configuration, index, floor, (node.system_clock)()))
+                    Ok(Some(founding_write(&configuration, last.index.next(), floor, (node.system_clock)())))
                 }
-                Decision::Join(cluster_id) => Ok(cluster_id_write(cluster_id)),
+                Decision::Join(cluster_id) => Ok(Some(cluster_id_write(cluster_id))),
                 other => {
                     unreachable!("a restored node runs only in a cluster, but the decision is {other:?}")
                 }
             }
         };
-        write_once(directory, log, plan).await?;
+        write_before_first_run(directory, log, plan).await?;
         Ok(directory.remove_seed()?)
     }
 }

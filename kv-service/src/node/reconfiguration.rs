@@ -14,6 +14,8 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::{EntryId, NodeId};
 use tokio::time::{Instant, sleep};
 
+use super::bootstrap::Restore;
+
 /// Why a membership change failed or has an unknown outcome. `D` is the error type of the caller's `plan`.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReconfigError<D = !> {
@@ -38,14 +40,16 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// earlier change is in progress.
 ///
 /// A voter is considered reachable if it responded within the last `liveness_window`. `None` skips the quorum check.
+/// A client's change passes the node's `restore`, because a valid change counts as its first write.
 pub(crate) async fn change_members<M: StateMachine, D>(
     node: &NodeHandle<M>,
+    restore: Option<&Restore>,
     liveness_window: Option<Duration>,
     deadline: Instant,
     mut plan: impl FnMut(&Configuration) -> Result<Plan, D>,
 ) -> Result<EntryId, ReconfigError<D>> {
     loop {
-        match try_change(node, liveness_window, &mut plan).await {
+        match try_change(node, restore, liveness_window, &mut plan).await {
             Err(ReconfigError::Propose(ProposeError::Change(error)))
                 if is_retryable(&error) && Instant::now() < deadline => {}
             done => return done,
@@ -60,6 +64,7 @@ pub(crate) const fn is_retryable(error: &ChangeError) -> bool {
 
 async fn try_change<M: StateMachine, D>(
     node: &NodeHandle<M>,
+    restore: Option<&Restore>,
     liveness_window: Option<Duration>,
     plan: &mut impl FnMut(&Configuration) -> Result<Plan, D>,
 ) -> Result<EntryId, ReconfigError<D>> {
@@ -93,8 +98,12 @@ async fn try_change<M: StateMachine, D>(
     }
     let mut change = MembershipChange::from(changes);
     // Make the change conditional on this configuration, so that a stale plan cannot re-add a removed member.
-    change.based_on = Some(members);
+    change.based_on = Some(members.clone());
     change.notes = notes;
+    if let Some(restore) = restore.filter(|restore| restore.delays_writes()) {
+        members.changed(change.clone()).map_err(ProposeError::Change)?;
+        restore.admit_write().await;
+    }
     let changed = node.change_members(change).await;
     // Wait for the step-down even if the change was rejected, because the request may be a retry of a change that has
     // already removed this leader.

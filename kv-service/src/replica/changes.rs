@@ -31,7 +31,6 @@ impl<M: StateMachine> MembershipChanger<M> {
         target_role: MemberRole,
     ) -> Option<Result<(), String>> {
         let Self { node, election_timeout, old_entries, restore } = self;
-        restore.admit_write().await;
         let election_timeout = *election_timeout;
         // Do not add a member until the entries from earlier application versions are compacted, because its binary
         // might be unable to decode them.
@@ -47,7 +46,15 @@ impl<M: StateMachine> MembershipChanger<M> {
         let plan = |members: &Configuration| {
             Ok::<_, !>((change.remaining_steps(members, target_role), notes(members)))
         };
-        match change_members(node, Some(election_timeout), Instant::now() + election_timeout, plan).await {
+        match change_members(
+            node,
+            Some(restore),
+            Some(election_timeout),
+            Instant::now() + election_timeout,
+            plan,
+        )
+        .await
+        {
             Ok(_) | Err(ReconfigError::Propose(ProposeError::Change(ChangeError::Unchanged))) => Some(Ok(())),
             Err(ReconfigError::Propose(ProposeError::Change(error))) if !is_retryable(&error) => {
                 Some(Err(error.to_string()))

@@ -357,7 +357,7 @@ impl<M: StateMachine> Versions<M> {
             (now == members).then(|| (ids().map(raise).collect(), notes(version, ids()))).ok_or(())
         };
         *self.obstacle.lock() = None;
-        if change_members(&self.node, None, Instant::now(), plan).await.is_ok() {
+        if change_members(&self.node, None, None, Instant::now(), plan).await.is_ok() {
             tracing::info!(version, "raised the application version");
         }
         RAISE_INTERVAL

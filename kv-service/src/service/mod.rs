@@ -310,10 +310,6 @@ impl Service {
             self.forward(identity, request, reply);
             return Submitted::done();
         }
-        if request.writes_for_client() && self.parts.shared.restore.delays_writes() {
-            self.spawn_first_write(request, reply);
-            return Submitted::done();
-        }
         let Request {
             body,
             command,

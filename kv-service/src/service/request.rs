@@ -153,13 +153,6 @@ impl Request {
         self.body.is_write() && self.effect != Effect::None
     }
 
-    /// Whether a client asks to change keys, leases, sessions, alarms or users.
-    pub(super) fn writes_for_client(&self) -> bool {
-        let is_write =
-            matches!(self.body, Body::Write { .. } | Body::ChangeAccess(_) | Body::ChangePassword { .. });
-        is_write && self.is_change() && self.context.caller.user != UserId::CLUSTER
-    }
-
     /// Takes the memory reservation of a change, so that the protocol can release it when the call ends. The Raft node
     /// limits the size of its uncommitted entries itself.
     pub(crate) fn take_memory_of_change(&mut self) -> Share {

@@ -10,7 +10,7 @@ use super::alarms::Alarms;
 use super::revision_clock::{BLIND_SKIP, RevisionFloor};
 use super::transaction::{LongResults, MAX_UNPAGED_BYTES, Rules};
 use super::wall_clock::system_ms;
-use super::{Access, Lease, MIN_BUMP, Store};
+use super::{Access, Applied, Entry, Lease, MIN_BUMP, Store};
 
 impl Store {
     /// Replaces the token signing key in a copy of a store, so that the copy and the original reject each other's tokens.
@@ -75,6 +75,14 @@ impl Store {
         rules.max_built_bytes = MAX_RESULT_BYTES;
         state.applied = state.applied.next();
         state.execute(EntryId::new(Term(1), state.applied), UserId::NONE, command, &rules).outcome
+    }
+
+    /// Returns the reply to an entry with this payload, if applying it next would change nothing.
+    pub(crate) fn reply_without_effect(&self, term: Term, payload: &[u8]) -> Option<Applied> {
+        let entry = Entry::parse(payload).ok()?;
+        let mut state = self.state.clone();
+        let reply = state.apply_command(EntryId::new(term, state.applied.next()), &Ok(entry)).ok()?;
+        (state.hash() == self.state.hash()).then_some(reply)
     }
 
     /// Extends every lease so that at least `time` remains. The next renewal restores its normal TTL.

@@ -114,16 +114,23 @@ async fn a_restore_waits_for_an_old_member_and_supersedes_the_old_cluster_with_i
 }
 
 #[tokio::test]
-async fn a_restore_that_has_served_only_reads_gives_way_to_the_old_quorum() {
+async fn a_restore_that_has_changed_nothing_gives_way_to_the_old_quorum() {
     let (mut cluster, file, _) = cluster_with_backup().await;
     cluster.settle().await;
     cluster.nodes.iter_mut().for_each(Node::kill);
     restore(&mut cluster.nodes[0], &file, &[]);
-    cluster.nodes[0].start();
+    let target = cluster.scratch().join("target");
+    cluster.nodes[0].start_with(&["--backup-to", target.to_str().unwrap()]);
     assert_eq!(value(&cluster.nodes[0]).await, b"old");
+    let client = cluster.nodes[0].direct_client();
+    client.delete("absent").await.unwrap();
+    assert!(client.revoke_lease(77).await.is_err());
+    cluster.kvctl(&["doctor", "--seconds", "0"]).await;
+    assert!(!cluster.nodes[0].dir.join("restore-served").exists());
     cluster.nodes[1..].iter_mut().for_each(Node::start);
     assert_eq!(cluster.nodes[0].wait_for_exit().await.code(), Some(1));
     assert_contains(&cluster.nodes[0].log(), &[REFUSAL]);
+    assert!(!target.exists(), "a later restore would take its chain for the newest one");
     assert_eq!(value(&cluster.nodes[1]).await, b"new");
 }
 
@@ -136,6 +143,7 @@ async fn of_two_written_restores_the_earlier_one_waits_although_it_was_prepared_
     let mut revisions = Vec::new();
     for node in &mut cluster.nodes[..2] {
         node.start();
+        node.direct_client().grant_lease(7, Duration::from_hours(1)).await.unwrap();
         revisions.push(node.direct_client().put("key", node.name.clone()).await.unwrap().revision);
         node.kill();
     }
@@ -144,7 +152,7 @@ async fn of_two_written_restores_the_earlier_one_waits_although_it_was_prepared_
     cluster.nodes[0].wait_for_log("both may have acknowledged writes").await;
     cluster.nodes[1].wait_for_log("both restored clusters have taken writes").await;
     let impatient = cluster.nodes[0].direct_client().with_deadline(Duration::from_millis(500));
-    assert!(impatient.put("key", "").await.is_err());
+    assert!(impatient.put("key", "").await.is_err() && impatient.renew_lease(7).await.is_err());
     assert_eq!(cluster.nodes[1].direct_client().put("key", "").await.unwrap().revision, revisions[1] + 1);
 }
 

@@ -14,7 +14,7 @@ use super::shared::Shared;
 use super::vanished::Witness;
 use super::{earlier_cluster, maintenance, monitor, shipper};
 use crate::config::BackupConfig;
-use crate::node::bootstrap::BackupSearch;
+use crate::node::bootstrap::{BackupSearch, Restore};
 use crate::store::Store;
 use crate::store::journal::Journal;
 use crate::tasks::clock::ClusterClock;
@@ -42,7 +42,7 @@ impl Archiver {
         settings: BackupConfig,
         node: NodeHandle<Store>,
         journal: Journal,
-        cluster_clock: ClusterClock,
+        (cluster_clock, restore): (ClusterClock, Restore),
         workers: &Workers,
     ) -> Self {
         let shared = Arc::new(Shared {
@@ -61,16 +61,18 @@ impl Archiver {
             active_chain: Default::default(),
             final_mark: Default::default(),
         });
-        let shipper = workers.spawn(shipper::run(Arc::clone(&shared)));
+        let shipper = shipper::run(Arc::clone(&shared));
+        let shipper = workers.spawn(unless_pending(Arc::clone(&shared), restore.clone(), shipper));
         let task_shared = Arc::clone(&shared);
-        let maintenance = workers.spawn(async move {
+        let maintenance = async move {
             tokio::join!(
                 maintenance::run(&task_shared),
                 monitor::run(&task_shared),
                 earlier_cluster::watch(&task_shared),
                 monitor::watch_lag(&task_shared, fs)
             );
-        });
+        };
+        let maintenance = workers.spawn(unless_pending(Arc::clone(&shared), restore, maintenance));
         Self { shared, shipper, maintenance }
     }
 
@@ -96,6 +98,15 @@ impl Archiver {
         self.shared.is_stopping.send_replace(true);
         _ = timeout(STOP_TIMEOUT, &mut self.shipper).await;
         self.shared.health.warn_if_behind_at_shutdown(&self.shared.journal);
+    }
+}
+
+/// Delays `task` until a restore has taken its first write. A chain of a restore that then yields would pass for the
+/// successor of the old cluster, and hide that cluster's newer writes.
+async fn unless_pending(shared: Arc<Shared>, restore: Restore, task: impl Future<Output = ()>) {
+    shared.wait(Duration::MAX, || !restore.is_pending()).await;
+    if !restore.is_pending() {
+        task.await;
     }
 }
 

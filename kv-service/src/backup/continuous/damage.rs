@@ -4,7 +4,7 @@
 //! must not end a maintenance pass, or no full backup would ever replace it. Mistaking a short fault for such an object
 //! costs one full backup, and a warning that ends when the object is read again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
@@ -83,16 +83,15 @@ impl Damages {
         if self.0.is_empty() {
             return;
         }
-        let listed: BTreeSet<_> = catalog.objects().map(|object| &object.key).collect();
+        let listed: BTreeMap<_, _> = catalog.objects().map(|object| (&object.key, object)).collect();
         self.0.retain(|key, damage| {
-            if !listed.contains(key) {
-                return false;
-            }
+            // The earlier listing may have lacked the size of an unreadable object.
+            let Some(object) = listed.get(key) else { return false };
             let pause = MAX_RETRY_PAUSE.min(damage.tried_at - damage.found_at);
             if damage.is_corrupt() || damage.tried_at.elapsed() < pause {
                 return true;
             }
-            let Err(error) = read(&damage.object) else { return false };
+            let Err(error) = read(object) else { return false };
             damage.error = error;
             damage.tried_at = Instant::now();
             true

@@ -132,7 +132,7 @@ fn supersedes(child: &Chain, parent: &Chain, all: &[Chain], now_ms: u64) -> bool
     let mut parent_objects = same_cluster_chains(all, parent).flat_map(|chain| &chain.objects);
     has_reliable_clocks
         && child.full_backups().next().is_some()
-        && start.index >= first(parent).index + MIN_BUMP
+        && start.index >= MIN_BUMP
         && parent_objects.all(|object| object.end.revision < start.revision && object.end.time_ms <= began_ms)
 }
 

@@ -68,6 +68,8 @@ struct Shared {
 struct Greetings {
     /// When the restore became written, in milliseconds since 1970. Zero if release 0.1.10 recorded that.
     first_write_ms: Option<u64>,
+    /// Whether a member of the restored cluster has greeted this node with the first write.
+    has_heard_of_first_write: bool,
     /// The nodes of other clusters that have greeted this node since it last began to look for rivals, by address.
     callers: BTreeMap<String, NodeLabel>,
 }
@@ -114,7 +116,7 @@ impl Restore {
         Ok(Self(Arc::new(Shared {
             cluster_id: local.cluster_id,
             listed: local.join.clone(),
-            greetings: Mutex::new(Greetings { first_write_ms, callers: BTreeMap::new() }),
+            greetings: Mutex::new(Greetings { first_write_ms, ..Greetings::default() }),
             admission: Sender::new(admission),
             ..Shared::default()
         })))
@@ -133,7 +135,7 @@ impl Restore {
     }
 
     /// Waits until the node may propose a client's write or membership change. Call it only on the leader, and only for a
-    /// request that the client is permitted to make, because a waiting call makes the restore supersede the old cluster.
+    /// request that will have an effect, because a waiting call makes the restore supersede the old cluster.
     pub(crate) async fn admit_write(&self) {
         if !self.delays_writes() {
             return;
@@ -168,7 +170,8 @@ impl Restore {
         self.0.writers.receiver_count() > 0
     }
 
-    fn is_pending(&self) -> bool {
+    /// Whether the node was restored, and knows of no write since.
+    pub(crate) fn is_pending(&self) -> bool {
         self.0.cluster_id.is_some() && self.0.greetings.lock().first_write_ms.is_none()
     }
 
@@ -191,6 +194,10 @@ impl Restore {
     fn may_be_rival(&self, caller: &Introduction) -> bool {
         let is_listed = self.0.listed.contains(&caller.peer_address);
         caller.cluster_id.is_some() || (is_listed && caller.data_cluster().is_some())
+    }
+
+    fn has_heard_of_first_write(&self) -> bool {
+        self.0.greetings.lock().has_heard_of_first_write
     }
 
     fn take_callers(&self) -> BTreeMap<String, NodeLabel> {
@@ -225,6 +232,7 @@ impl GreetingObserver for Restore {
         let mut greetings = self.0.greetings.lock();
         if caller.data_cluster() == Some(cluster_id) {
             if greetings.first_write_ms.is_none() && caller.restored_cluster().is_some() {
+                greetings.has_heard_of_first_write = true;
                 self.0.greeted.notify_one();
             }
         } else if self.may_be_rival(&caller) && greetings.callers.len() < MAX_CALLERS {

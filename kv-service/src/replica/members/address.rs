@@ -149,7 +149,7 @@ impl<M: StateMachine> AddressRecorder<M> {
             }
             Ok::<_, ()>((vec![MemberChange::Put(member)], Default::default()))
         };
-        let changed = change_members(&self.node, None, Instant::now() + RETRY_DELAY, plan).await;
+        let changed = change_members(&self.node, None, None, Instant::now() + RETRY_DELAY, plan).await;
         changed.map(drop).map_err(|_| "the membership change did not complete; the member will ask again")
     }
 

@@ -85,7 +85,7 @@ impl Service {
         }
         let changes: Result<Vec<_>, _> = changes.into_iter().map(core_change).collect();
         let changes = changes.map_err(Refusal::MembersUnchanged)?;
-        self.admit_member_change(user).await;
+        let restore = self.restore_for(user);
         let user = self.access().describe(user);
         tracing::info!(%user, ?changes, force, "membership change requested");
         let max_silence = (!force).then_some(self.parts.election_timeout);
@@ -95,7 +95,8 @@ impl Service {
         };
         // If the leader is not ready, the client retries. Waiting here could time out with an unknown outcome.
         let changed =
-            reconfiguration::change_members(&self.parts.node, max_silence, Instant::now(), plan).await;
+            reconfiguration::change_members(&self.parts.node, restore, max_silence, Instant::now(), plan)
+                .await;
         let id = changed.map_err(|error| self.change_refusal(error))?;
         tracing::info!(%user, entry = %id, "membership changed");
         Ok(id)

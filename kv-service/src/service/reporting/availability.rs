@@ -32,6 +32,8 @@ pub(crate) struct Condition {
     pub(crate) is_stuck: bool,
     /// The node was restored, and waits because of another cluster, or has yet to look for one.
     pub(crate) has_rival: bool,
+    /// The node's settings require authentication, which its leader is too old to enable.
+    pub(in crate::service) awaits_authentication: bool,
     /// The node has proof that it is no longer a member of its cluster.
     pub(crate) is_removed: bool,
     /// The node's newest configuration does not list it. That is also true while it joins.

@@ -14,7 +14,8 @@ use crate::service::{Condition, Service};
 /// Whether the node can serve keys, or why not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lifecycle {
-    /// The node has not caught up with a leader since it started, or was restored and waits because of another cluster.
+    /// The node has not caught up with a leader since it started, waits for authentication to be enabled, or was
+    /// restored and waits because of another cluster.
     Joining,
     Serving,
     /// The node is missing from the newest member list that it knows.
@@ -37,7 +38,7 @@ impl Condition {
             Lifecycle::Removed
         } else if self.is_disk_full {
             Lifecycle::DiskFull
-        } else if !self.has_caught_up || self.has_rival {
+        } else if !self.has_caught_up || self.has_rival || self.awaits_authentication {
             Lifecycle::Joining
         } else if self.is_unlisted {
             Lifecycle::Removed

@@ -32,6 +32,7 @@ impl Service {
             .unavailable_reason
             .borrow()
             .as_deref()
+            .or(self.authentication_obstacle())
             .map(|text| ProblemKind::NotMember.with_message(text));
         let storage = storage_problem(raft, self.parts.profile.remedies());
         let loading =

@@ -128,7 +128,10 @@ impl Service {
 
     /// Why nobody can log in at a node that has no users yet.
     pub(crate) fn login_obstacle(&self) -> Option<String> {
-        self.parts.unavailable_reason.borrow().clone().filter(|_| self.access().awaits_secret())
+        let reason = self.parts.unavailable_reason.borrow().clone();
+        reason
+            .or_else(|| self.authentication_obstacle().map(str::to_owned))
+            .filter(|_| self.access().awaits_secret())
     }
 
     /// Waits until a restored or migrated cluster has its token-signing secret.

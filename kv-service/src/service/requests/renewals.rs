@@ -136,6 +136,10 @@ impl Service {
         user: UserId,
         deadline: Instant,
     ) -> Result<Vec<Renewed>, Refusal> {
+        // The other cluster grants locks too, so a lease must not outlive the wait.
+        if self.parts.shared.restore.is_held() {
+            return Err(Refusal::NotApplied(Reason::NothingApplied));
+        }
         let mut results = vec![Renewed::Unknown; leases.len()];
         let mut pending: Vec<_> = leases.iter().copied().enumerate().collect();
         let mut attempts = 0;

@@ -145,7 +145,7 @@ impl Service {
             if let Some(registration) = registration.filter(|_| !must_respond) {
                 let may_miss_changes = |now: &Condition| {
                     let has_failed = !matches!(now.lifecycle(), Lifecycle::Joining | Lifecycle::Serving);
-                    has_failed || now.is_leader_missing || now.is_stuck
+                    has_failed || now.has_rival || now.is_leader_missing || now.is_stuck
                 };
                 tokio::select! {
                     biased;

@@ -79,6 +79,10 @@ impl Service {
         share: Share,
         mut reply: Reply,
     ) -> Submitted {
+        if self.may_be_first_write(caller, &body) {
+            self.spawn_first_write(identity, caller, body, share, reply);
+            return Submitted::done();
+        }
         reply.enter(Stage::Consensus);
         let tag = if let Identity::Session(session) = identity { Some(session) } else { None };
         let envelope = Envelope { tag, user: caller.user, cluster_time_micros: self.cluster_time() };
@@ -156,7 +160,10 @@ impl Service {
         }
     }
 
-    fn write_response(&self, result: Result<Applied<store::Applied>, ProposeError>) -> ServiceResponse {
+    pub(super) fn write_response(
+        &self,
+        result: Result<Applied<store::Applied>, ProposeError>,
+    ) -> ServiceResponse {
         match result {
             Ok(Applied { id, reply }) => {
                 self.last_reported.record(reply.revision, id.index);

@@ -208,6 +208,14 @@ async fn add_user(client: &Client, global: &Global, args: AddUserArgs) -> Result
     let prefixes =
         prefixes.into_iter().map(|prefix| key_to_change(Some(prefix))).collect::<Result<Vec<_>, _>>()?;
     ensure!(prefixes.is_empty() || name != ROOT, Usage("root has access to all keys: remove --prefix"));
+    // Without a password prompt, nothing would show that a password has become part of the name, which nodes log.
+    ensure!(
+        save.is_none() || !name.contains(':') || global.literal_operands > 0,
+        Usage(
+            "--save generates the password, so NAME:PASSWORD is not possible: if the colon is part of the \
+             name, put the name after --"
+        )
+    );
     let permissions = Vec::from_iter(prefixes.into_iter().map(|start| Permission {
         end: prefix_end(&start),
         start,

@@ -228,7 +228,7 @@ fn check_reachability(statuses: &[StatusResult], endpoints: &[String]) -> Vec<Fi
     );
     let unlisted_remedy = format!(
         "If this node was replaced or removed, leave it stopped, and update --endpoints, KV_ENDPOINTS or the context \
-         file: the members are at {}. If the address leads to a member, check the network.",
+         file: the members are at {}. If the address leads to a member, start that member, or check the network.",
         printable(&listed.join(","))
     );
     let finding = |(node, error): (&StatusResult, &NodeError)| {

@@ -1,4 +1,4 @@
-//! Keeps a pending restore from starting while it has a rival. Its leases then do not age, and it begins no backup chain.
+//! Keeps a pending restore from starting while it has a rival. Its leases then do not age.
 
 use std::collections::BTreeSet;
 
@@ -32,7 +32,8 @@ impl Lookout {
             return Ok(());
         }
         let announced = restore.announced(&self.local);
-        let place = Place { local: Introduction::from_local(&announced), is_sole_voter: false };
+        let place =
+            Place { local: Introduction::from_local(&announced), is_sole_voter: false, members: None };
         let listed: BTreeSet<_> = place.local.others().cloned().collect();
         let mut logger = WaitLogger::new(wait_reason, remedies, Origin::Flags);
         let began = Instant::now();

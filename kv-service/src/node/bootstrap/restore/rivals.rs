@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft_core::configuration::Configuration;
 use raft_core::node::Observation;
 use raft_core::types::NodeId;
 use raft_net::connector::Connector;
@@ -86,7 +87,8 @@ pub(super) struct Answer {
 #[expect(clippy::large_enum_variant, reason = "a look has one value for each address")]
 enum Found {
     Node(Answer),
-    Etcd { address: String },
+    Etcd,
+    Nothing,
 }
 
 /// The result of one look.
@@ -116,6 +118,19 @@ pub(super) struct Place {
     /// It has a cluster id once the node runs.
     pub(super) local: Introduction,
     pub(super) is_sole_voter: bool,
+    /// The restored cluster's members, once the node runs.
+    pub(super) members: Option<Arc<Configuration>>,
+}
+
+impl Place {
+    /// Whether a quorum of the restored cluster has answered, and only its other members have not. They are no rivals.
+    fn has_heard_enough(&self, answers: &[Answer], silent: &BTreeSet<String>) -> bool {
+        let Some(members) = &self.members else { return false };
+        let is_member =
+            |address: &String| members.members().iter().any(|member| member.peer_address == *address);
+        let has_answered = |id| id == self.local.id || answers.iter().any(|answer| answer.peer.id == id);
+        silent.iter().all(is_member) && members.quorum().agrees(has_answered)
+    }
 }
 
 impl Lookout {
@@ -142,24 +157,27 @@ impl Lookout {
         let callers = self.restore.take_callers();
         addresses.extend(callers.keys().chain(&self.known).cloned());
         let mut probes = JoinSet::new();
-        for address in addresses {
+        for address in addresses.iter().cloned() {
             // A member that starts greets its peers some time before it answers them.
             let timeout =
                 if callers.contains_key(&address) { MAX_GREETING_TIMEOUT } else { GREETING_TIMEOUT };
-            probes.spawn(self.probe(address, timeout));
+            let probe = self.probe(address.clone(), timeout, place.local.cluster_id.is_none());
+            probes.spawn(async move { (address, probe.await) });
         }
         let mut survey = Survey { verdict: Verdict::Clear, answers: Vec::new() };
         let is_pending = place.local.pending_restore().is_some();
-        while let Some(found) = probes.join_next().await {
-            let verdict = match found.ok().flatten() {
-                Some(Found::Node(answer)) => {
+        let mut silent = addresses;
+        while !place.has_heard_enough(&survey.answers, &silent)
+            && let Some(Ok((address, found))) = probes.join_next().await
+        {
+            silent.remove(&address);
+            let verdict = match found {
+                Found::Node(answer) => {
                     survey.answers.push(answer);
                     judge(place, &survey.answers)
                 }
-                Some(Found::Etcd { address }) if is_pending => {
-                    Verdict::Wait(Reason::RivalRunsEtcd { address })
-                }
-                _ => continue,
+                Found::Etcd => Verdict::Wait(Reason::RivalRunsEtcd { address }),
+                Found::Nothing => continue,
             };
             survey.verdict = survey.verdict.or_worse(verdict);
             match &survey.verdict {
@@ -182,7 +200,13 @@ impl Lookout {
         survey
     }
 
-    fn probe(&self, address: String, timeout: Duration) -> impl Future<Output = Option<Found>> + use<> {
+    /// Recognising etcd takes a second timeout, so only a node that has yet to start does that.
+    fn probe(
+        &self,
+        address: String,
+        timeout: Duration,
+        is_starting: bool,
+    ) -> impl Future<Output = Found> + use<> {
         let announced = self.restore.announced(&self.local);
         let own_cluster = self.local.cluster_id;
         let connector = Arc::clone(&self.connector);
@@ -191,19 +215,22 @@ impl Lookout {
             let dialer = || Dialer::new(&*connector, &announced, timeout);
             let peer = match dialer().greet(&address).await {
                 Ok(greeting) => Introduction::from_hello(&greeting.hello),
-                Err(error) => {
-                    return runs_etcd(&*connector, &address, &error).await.then_some(Found::Etcd { address });
+                Err(error) if is_starting && runs_etcd(&*connector, &address, &error).await => {
+                    return Found::Etcd;
                 }
+                Err(_) => return Found::Nothing,
             };
-            let is_foreign = Some(peer.data_cluster()?) != own_cluster;
+            if peer.data_cluster().is_none() {
+                return Found::Nothing;
+            }
             let mut view = None;
-            if is_foreign
-                && peer.cluster_id.is_some()
+            if peer.cluster_id.is_some()
+                && peer.cluster_id != own_cluster
                 && let Ok(stream) = dialer().open_stream(&address).await
             {
                 view = query(stream).await;
             }
-            Some(Found::Node(Answer { address, peer, view }))
+            Found::Node(Answer { address, peer, view })
         }
     }
 }
@@ -277,7 +304,7 @@ fn judge_while_pending(local: &Introduction, answer: &Answer, has_quorum: bool) 
 /// Both sides may have acknowledged writes, so neither gives up its data. A sole voter pauses, which leaves one side that
 /// takes writes. A member of a larger cluster would pause in vain.
 fn judge_once_written(place: &Place, answer: &Answer, has_quorum: bool) -> Verdict {
-    let Place { local, is_sole_voter } = place;
+    let Place { local, is_sole_voter, .. } = place;
     let Answer { address, peer, view } = answer;
     let Some(cluster_id) = peer.cluster_id.filter(|_| peer.pending_restore().is_none()) else {
         return Verdict::Clear;

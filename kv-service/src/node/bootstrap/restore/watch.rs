@@ -58,7 +58,8 @@ impl RestoreWatch {
             let place = self.place();
             let addresses = self.addresses(&place);
             let survey = self.lookout.look(&place, addresses, &mut hold).await;
-            let is_following = restore.is_pending() && is_written_elsewhere(&place, &survey);
+            let is_following = restore.is_pending()
+                && (restore.has_heard_of_first_write() || is_written_elsewhere(&place, &survey));
             match &survey.verdict {
                 Verdict::Yield(rival) if !is_following => {
                     return Superseded::Restore { rival: rival.clone() };
@@ -85,18 +86,19 @@ impl RestoreWatch {
     fn place(&self) -> Place {
         let Lookout { restore, local, .. } = &self.lookout;
         let announced = Introduction::from_local(&restore.announced(local));
+        let members = self.observed.borrow().configuration.clone();
         Place {
             local: Introduction { cluster_id: local.cluster_id, ..announced },
-            is_sole_voter: is_sole_voter(local, self.observed.borrow().configuration.as_deref()),
+            is_sole_voter: is_sole_voter(local, members.as_deref()),
+            members,
         }
     }
 
     /// The listed addresses. The members of this cluster matter only until they all know of the first write.
-    fn addresses(&self, Place { local, .. }: &Place) -> BTreeSet<String> {
+    fn addresses(&self, Place { local, members, .. }: &Place) -> BTreeSet<String> {
         let mut addresses: BTreeSet<_> = local.others().cloned().collect();
         let awaits_first_write = self.lookout.restore.0.admission.borrow().awaits_first_write;
-        let configuration = self.observed.borrow().configuration.clone();
-        let members = configuration.iter().flat_map(|all| all.members());
+        let members = members.iter().flat_map(|all| all.members());
         for member in members.filter(|member| member.id != local.id && !member.peer_address.is_empty()) {
             if awaits_first_write {
                 addresses.insert(member.peer_address.clone());

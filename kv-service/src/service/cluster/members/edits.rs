@@ -72,7 +72,6 @@ impl Service {
         deadline: Instant,
     ) -> Result<EditResult, Refusal> {
         self.check_operator(user).await?;
-        self.admit_member_change(user).await;
         // Do a linearizable read first, so that an edit is never denied because of stale membership.
         let confirmed = self.parts.node.read(Consistency::Linearizable, |_store| ()).await;
         confirmed.map_err(|error| self.read_refusal(error))?;
@@ -95,7 +94,9 @@ impl Service {
             edited = Ok(member.id);
             Ok((vec![cap_version(members, MemberChange::Put(member))], notes))
         };
-        match change_members(&self.parts.node, None, margin_before(deadline), plan).await {
+        match change_members(&self.parts.node, self.restore_for(user), None, margin_before(deadline), plan)
+            .await
+        {
             Ok(entry) => {
                 tracing::info!(user = %self.access().describe(user), %entry, ?edit, "membership changed")
             }

@@ -14,28 +14,33 @@ use crate::node::poller::Poller;
 use crate::service::peers::{PeerRequest, decode_response};
 use crate::service::{Service, Shared};
 
+const OLD_LEADER: &str = "the leader runs an older release, which does not apply this node's initial-root-hash. While \
+    authentication is disabled, this node serves no client: upgrade the leader, or run kvctl auth enable at another member";
+
 impl Service {
     /// Has the missing changes proposed, until the future is dropped.
     pub(crate) async fn complete_access(&self) {
         let initial_root = self.parts.config.initial_root.as_ref();
         let is_incomplete = || self.parts.shared.access.missing_change(initial_root).is_some();
         let mut poller = Poller::new(&self.parts.node);
-        let mut has_warned = false;
         loop {
             poller.wait(ACCESS_CHECK_INTERVAL, is_incomplete()).await;
             self.propose_missing_changes(initial_root).await;
-            if let Some(password) = initial_root
-                && is_incomplete()
-                && let Some(Refusal::BadRequest(_)) = self.send_hash_to_leader(password).await
-                && !has_warned
-            {
-                has_warned = true;
-                tracing::warn!(
-                    "the leader runs an older release, which does not apply this node's initial-root-hash. While \
-                     authentication is disabled, this node serves no client: upgrade the leader, or run kvctl auth enable"
-                );
+            let mut has_old_leader = false;
+            if let Some(password) = initial_root.filter(|_| is_incomplete()) {
+                has_old_leader =
+                    matches!(self.send_hash_to_leader(password).await, Some(Refusal::BadRequest(_)));
             }
+            if has_old_leader && !self.health().current().awaits_authentication {
+                tracing::warn!("{OLD_LEADER}");
+            }
+            self.health().update(|condition| condition.awaits_authentication = has_old_leader);
         }
+    }
+
+    /// Why the node serves no client, if it cannot have authentication enabled.
+    pub(in crate::service) fn authentication_obstacle(&self) -> Option<&'static str> {
+        self.health().current().awaits_authentication.then_some(OLD_LEADER)
     }
 
     /// Returns the leader's refusal, if there is one. Does nothing on the leader.

@@ -68,7 +68,7 @@ fn outcome_of(place: &Place, answers: &[Answer]) -> &'static str {
 }
 
 fn outcome(local: Introduction, answers: &[Answer]) -> &'static str {
-    outcome_of(&Place { local, is_sole_voter: true }, answers)
+    outcome_of(&Place { local, is_sole_voter: true, members: None }, answers)
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn a_written_restore_never_yields_and_pauses_only_as_a_sole_voter_beside_a_quoru
     assert_eq!(outcome(local(), &alone(written(1, ALL, OTHER, 6))), "waits");
     assert_eq!(outcome(local(), &alone(written(3, ALL, OTHER, 4))), "warns");
     assert_eq!(outcome(local(), &alone(written(3, &[3], OTHER, 6))), "serves");
-    let grown = Place { local: local(), is_sole_voter: false };
+    let grown = Place { local: local(), is_sole_voter: false, members: None };
     assert_eq!(outcome_of(&grown, &members(&[1, 3], ALL, true)), "serves");
     assert_eq!(outcome_of(&grown, &alone(written(1, ALL, OTHER, 6))), "warns");
 }
