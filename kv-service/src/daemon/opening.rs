@@ -78,9 +78,7 @@ impl<F: Fs> PreparedNode<F> {
         };
         starting_node.prepare(|id| local_identity(config, id, None)).await?;
 
-        let mut rules = profile.rules();
-        // Step 6 checks a restored node instead, and remembers its refusal.
-        rules.checks_listed_cluster &= !directory.has_marker(FlagMarker::RestorePending)?;
+        let rules = profile.rules();
         reject_foreign_directory(&directory, config, rules, connector).await?;
         let migration = Migration::detect(&directory)?;
         let mut preload = match plan.load {

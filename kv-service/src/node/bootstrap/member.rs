@@ -68,7 +68,7 @@ async fn check_with_peers<F: Fs>(
     directory: &DataDirectory<F>,
     members: Option<&Configuration>,
     local: &mut Local,
-    rules: Rules,
+    mut rules: Rules,
     remedies: &RemedyTexts,
     connector: &Arc<dyn Connector>,
 ) -> Result<(Vec<ClusterId>, Responses), StartError> {
@@ -77,13 +77,16 @@ async fn check_with_peers<F: Fs>(
     let mut ancestors = directory.ancestors()?;
     ancestors.retain(|ancestor| *ancestor != cluster_id);
     Statement::add_all(local, ancestors.iter().copied().map(Statement::Ancestor));
-    if directory.has_marker(FlagMarker::RestoreServed)? || directory.has_marker(FlagMarker::RestorePending)? {
+    let is_pending = directory.has_marker(FlagMarker::RestorePending)?;
+    if is_pending || directory.has_marker(FlagMarker::RestoreServed)? {
         let voters = members.iter().flat_map(|all| {
             all.members()
                 .iter()
                 .filter(|member| member.id != local.node_id && all.quorum().contains(member.id))
         });
         let voters: Vec<_> = voters.map(|voter| Statement::Voter(voter.peer_address.clone())).collect();
+        // Such a node lists the old cluster on purpose, and `restore` decides whether it serves.
+        rules.checks_listed_cluster &= !is_pending && !voters.is_empty();
         Statement::add_all(local, voters);
     }
     let (introduction, began) = (&Introduction::from_local(local), Instant::now());

@@ -211,6 +211,8 @@ impl Operator<'_> {
         self.restored.insert(cluster);
         let node = &mut self.world.nodes[machine];
         node.config.network.join = join;
+        // A forgotten flag would give the restored cluster another id.
+        node.config.startup.force_new_cluster = false;
         let (id, _) = node.identity();
         let member = Member {
             id,
