@@ -77,7 +77,7 @@ async fn run_tasks(
     fs: impl Fs,
     log_reserve: Reserve,
     wait_reason: WaitReasonSender,
-    earlier_backup: Option<BackupSearch>,
+    earlier_backup: Option<Box<dyn BackupSearch>>,
 ) -> ! {
     let Parts { node, local, connector, dir, shared, election_timeout, budget, profile, forwarder, .. } =
         service.parts();

@@ -22,8 +22,7 @@ mod survivors;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::BoxStream;
+use async_trait::async_trait;
 use raft_core::Configuration;
 use raft_core::error::ProposeError;
 use raft_core::node::NodeHandle;
@@ -67,12 +66,15 @@ pub(crate) struct Newcomer {
     pub(crate) creates_at_once: bool,
     /// The highest cluster version at which this node may create a cluster.
     pub(crate) newest_version: u32,
-    pub(crate) earlier_backup: Option<BackupSearch>,
+    pub(crate) earlier_backup: Option<Box<dyn BackupSearch>>,
 }
 
-/// Yields a reason to wait every few seconds, and ends once the node's backup target has answered that it holds no
-/// backup of an earlier cluster.
-pub(crate) type BackupSearch = BoxStream<'static, Reason>;
+/// Looks for the backup of an earlier cluster in the node's backup target.
+#[async_trait]
+pub(crate) trait BackupSearch: Send {
+    /// Returns a reason to wait within a few seconds, or `None` once the target has answered that it holds no such backup.
+    async fn obstacle(&mut self) -> Option<Reason>;
+}
 
 /// Contacts the listed nodes, and creates a cluster if the decision says so. Returns when this node has created a
 /// cluster, has been contacted by one that lists it, or has stopped.
@@ -114,7 +116,7 @@ pub(crate) async fn join_cluster<M: StateMachine>(
             Decision::Create(configuration) => match &mut earlier_backup {
                 None => create_cluster(&node, configuration).await,
                 // The search takes time, so the node decides again afterwards.
-                Some(search) => match search.next().await {
+                Some(search) => match search.obstacle().await {
                     None => earlier_backup = None,
                     Some(reason) => wait_logger.log(reason),
                 },

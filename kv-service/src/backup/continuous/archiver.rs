@@ -81,7 +81,7 @@ impl Archiver {
     }
 
     /// The check that keeps a node from creating an empty cluster beside the backup of an earlier one.
-    pub(crate) fn earlier_backup_search(&self) -> BackupSearch {
+    pub(crate) fn earlier_backup_search(&self) -> Box<dyn BackupSearch> {
         earlier_cluster::search(Arc::clone(&self.shared))
     }
 

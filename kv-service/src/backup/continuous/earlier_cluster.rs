@@ -4,8 +4,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use futures_util::future::BoxFuture;
-use futures_util::{StreamExt, stream};
 use raft_core::node::Consistency;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -37,21 +37,25 @@ struct Search {
 
 /// A target that fails or hangs may hold a backup, and an empty cluster would tell its clients that their keys are gone.
 /// Only an answer therefore ends the search, however long that takes.
-pub(super) fn search(shared: Arc<Shared>) -> BackupSearch {
+pub(super) fn search(shared: Arc<Shared>) -> Box<dyn BackupSearch> {
     let attempt = attempt_after(Duration::ZERO, Arc::clone(&shared));
     let reason = failure(&shared, "it has not responded yet".to_owned());
-    let next = |mut search: Search| async move {
-        if let Ok(result) = timeout(2 * SEARCH_INTERVAL, &mut search.attempt).await {
-            search.reason = match result {
+    Box::new(Search { shared, attempt, reason })
+}
+
+#[async_trait]
+impl BackupSearch for Search {
+    async fn obstacle(&mut self) -> Option<Reason> {
+        if let Ok(result) = timeout(2 * SEARCH_INTERVAL, &mut self.attempt).await {
+            self.attempt = attempt_after(SEARCH_INTERVAL, Arc::clone(&self.shared));
+            self.reason = match result {
                 Ok(None) => return None,
                 Ok(Some(description)) => Reason::EarlierBackup { description },
-                Err(error) => failure(&search.shared, error.to_string()),
+                Err(error) => failure(&self.shared, error.to_string()),
             };
-            search.attempt = attempt_after(SEARCH_INTERVAL, Arc::clone(&search.shared));
         }
-        Some((search.reason.clone(), search))
-    };
-    stream::unfold(Search { shared, attempt, reason }, next).boxed()
+        Some(self.reason.clone())
+    }
 }
 
 fn failure(shared: &Shared, error: String) -> Reason {
