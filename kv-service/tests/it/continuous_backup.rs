@@ -116,6 +116,7 @@ async fn a_wrong_delete_is_undone_by_time_and_the_copy_leaves_the_old_backup_alo
     copy.start_with(&["--backup-to", path_str(&target), "--backup-retention", "1s"]);
     let response = copy.direct_client().get("key").await.unwrap();
     assert!(response.value.is_some_and(|value| value.bytes == "value") && response.revision > deleted);
+    copy.direct_client().put("key", "first").await.unwrap();
     copy.wait_for_log("stored a full backup").await;
     // A listing can miss both backups while retention replaces one with the next.
     let first = eventually("a full backup of the copy", async || {
@@ -150,7 +151,7 @@ async fn a_wrong_delete_is_undone_by_time_and_the_copy_leaves_the_old_backup_alo
     assert_eq!(snapshot(&program, &["verify", path_str(&target)]).code, Some(8));
 }
 
-/// A restore drill that backs up to the same target makes a later restore ambiguous, so the user must choose a cluster.
+/// A restore drill that takes a write and backs up to the same target makes a later restore ambiguous, so the user must choose a cluster.
 #[tokio::test]
 async fn a_drill_beside_an_idle_cluster_makes_the_restore_ask() {
     let (mut cluster, target) = cluster_with_dir_target(1, &[]);
@@ -159,6 +160,7 @@ async fn a_drill_beside_an_idle_cluster_makes_the_restore_ask() {
     let (mut drill, result) = restore(&cluster, path_str(&target), &[]);
     result.succeeds();
     drill.start_with(&["--backup-to", path_str(&target)]);
+    drill.direct_client().put("key", "of the drill").await.unwrap();
     drill.wait_for_log("stored a full backup").await;
     restore(&cluster, path_str(&target), &[]).1.fails(1, &["several clusters"]);
 }

@@ -51,6 +51,7 @@ async fn a_real_bucket_gets_each_revision_and_large_full_backups() {
     assert!(
         node.direct_client().get("key").await.unwrap().value.is_some_and(|value| value.bytes == "wanted")
     );
+    node.direct_client().put("key", "restored").await.unwrap();
     node.wait_for_log("stored a full backup").await;
     let mut revision = 0;
     for key in 0..10 {

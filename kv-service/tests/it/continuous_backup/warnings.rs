@@ -60,6 +60,7 @@ async fn an_empty_cluster_beside_an_earlier_backup_is_reported_but_a_restored_on
     let (mut restored, result) = restore(&cluster, path_str(&target), &[]);
     result.succeeds();
     restored.start_with(&["--backup-to", path_str(&target)]);
+    restored.direct_client().put("key", "restored").await.unwrap();
     restored.wait_for_log("stored a full backup").await;
     assert_eq!(restored.wait_for_status().await.note, None);
 
