@@ -70,7 +70,7 @@ async fn a_name_with_a_colon_logs_in_beside_the_name_that_it_starts_with() {
         }
     }
     let root = root.each_ref().map(String::as_str);
-    let save = [&root[..], &["user", "add", "--save", "-"]].concat();
+    let save = [&root[..], &["--timeout", "20s", "user", "add", "--save", "-"]].concat();
     cluster.kvctl(&[&save[..], &["bob:secret"]].concat()).await.fails(2, &["put the name after --"]);
     cluster.kvctl(&[&save[..], &["--", "bob:admin"]].concat()).await.succeeds();
     assert!(!cluster.nodes[0].log().contains("bob:secret"));

@@ -311,12 +311,12 @@ async fn only_a_member_that_is_down_is_reported_as_absent() {
 #[tokio::test]
 async fn a_call_timeout_ends_the_wait_for_a_slow_digest() {
     let site = TestSite::new(3);
-    let slow = Sum::default();
-    let states = [Sum::default(), Sum::default(), slow.clone()].into_iter().enumerate();
-    let replicas = join_all(states.map(|(at, state)| start(&site, at, state, |_| {}))).await;
+    let replicas = join_all((0..3).map(|at| start(&site, at, Sum::default(), |_| {}))).await;
     replicas[0].execute(&1).await.unwrap();
+    // A replica that starts late gets a snapshot, which replaces the state that it started with.
+    let blocker = replicas[2].read(Consistency::Linearizable, |state| Arc::clone(&state.digest_blocker));
     let blocking = Arc::new(());
-    *slow.digest_blocker.lock().unwrap() = Arc::downgrade(&blocking);
+    *blocker.await.unwrap().lock().unwrap() = Arc::downgrade(&blocking);
     replicas[0].execute(&1).await.unwrap();
     let compared = with_call_timeout(Duration::from_millis(500), replicas[0].compared()).await;
     assert_matches!(compared, Err(CompareError::Incomplete(_) | CompareError::Unavailable(_)));
