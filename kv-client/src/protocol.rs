@@ -44,14 +44,12 @@ pub const SIGN_OF_LIFE: Duration = Duration::from_millis(150);
 #[non_exhaustive]
 pub enum HeadError {
     /// The bytes cannot be decoded.
-    #[error("frame head of {length} bytes is not a {expected}: {source}")]
+    #[error("frame head of {length} bytes is not a {expected}")]
     Undecodable {
         /// The name of the expected type.
         expected: &'static str,
         /// The length of the head in bytes.
         length: usize,
-        /// The underlying decoding error.
-        source: postcard::Error,
     },
     /// The head continues after the end of the message.
     #[error("frame head has {found} trailing bytes after the {expected}")]
@@ -66,7 +64,7 @@ pub enum HeadError {
 /// Encodes a message as the head of a frame.
 #[must_use]
 pub fn encode_head<T: Serialize>(message: &T) -> Vec<u8> {
-    postcard::to_stdvec(message).expect("serializing to memory cannot fail")
+    postcard::to_vec(message).expect("serializing to memory cannot fail")
 }
 
 /// Decodes the head of a frame.
@@ -78,6 +76,6 @@ pub fn decode_head<T: DeserializeOwned>(head: &[u8]) -> Result<T, HeadError> {
     match postcard::take_from_bytes(head) {
         Ok((message, [])) => Ok(message),
         Ok((_, rest)) => Err(HeadError::TrailingBytes { expected, found: rest.len() }),
-        Err(source) => Err(HeadError::Undecodable { expected, length: head.len(), source }),
+        Err(_) => Err(HeadError::Undecodable { expected, length: head.len() }),
     }
 }

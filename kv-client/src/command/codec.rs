@@ -113,7 +113,7 @@ impl<'a> Command<'a> {
             Self::ChangeAccess { secret, change } => {
                 out.push(CHANGE_ACCESS);
                 out.extend_from_slice(&secret[..]);
-                out.extend(postcard::to_stdvec(change).expect("serializing to memory cannot fail"));
+                out.extend(postcard::to_vec(change).expect("serializing to memory cannot fail"));
             }
         }
         let size_check = check_limit(Field::Command, out.len() - start, 0, MAX_COMMAND_BYTES);
@@ -358,7 +358,7 @@ impl<'a> Operation<'a> {
             }
             Self::Read(query) => {
                 out.push(READ);
-                let query = postcard::to_stdvec(query).expect("serializing to memory cannot fail");
+                let query = postcard::to_vec(query).expect("serializing to memory cannot fail");
                 put_value(out, &query);
             }
             Self::Transaction(nested) => {

@@ -213,8 +213,7 @@ impl Driver {
             body,
         };
         self.head.clear();
-        self.head = postcard::to_extend(&request, mem::take(&mut self.head))
-            .expect("serializing to memory cannot fail");
+        postcard::serialize_with_flavor(&request, &mut self.head).expect("serializing to memory cannot fail");
         if let Err(too_long) = self.out.push(&self.head, [&tail]) {
             return caller.end(Err(RequestError::not_sent(Problem::TooLong(too_long))));
         }

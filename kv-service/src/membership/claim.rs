@@ -17,7 +17,7 @@ pub(super) async fn claim(
     address: &str,
 ) -> Option<Reservation> {
     let request =
-        Message { head: postcard::to_stdvec(&(CLAIM_TAG, applicant)).ok()?.into(), tail: Bytes::new() };
+        Message { head: postcard::to_vec(&(CLAIM_TAG, applicant)).ok()?.into(), tail: Bytes::new() };
     let stream = Dialer::new(connector, local, MAX_GREETING_TIMEOUT).open_stream(address).await.ok()?;
     let response = call_once(stream, &request, MAX_GREETING_TIMEOUT).await?;
     Some(match postcard::from_bytes(&response.tail).ok()? {

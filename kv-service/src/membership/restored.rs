@@ -126,8 +126,8 @@ pub(super) async fn choose_first_revision<F: Fs>(node: &StartingNode<'_, F>) -> 
 impl Seed {
     fn encode(&self) -> Vec<u8> {
         let encoded = match self.floor {
-            None => postcard::to_stdvec(self),
-            Some(floor) => postcard::to_extend(&(self, floor), SEED_FORMAT_2.to_vec()),
+            None => postcard::to_vec(self),
+            Some(floor) => postcard::serialize_with_flavor(&(self, floor), SEED_FORMAT_2.to_vec()),
         };
         encoded.expect("strings and numbers always serialize")
     }

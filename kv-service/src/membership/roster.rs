@@ -69,7 +69,7 @@ impl Details {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("strings and numbers always serialize")
+        postcard::to_vec(self).expect("strings and numbers always serialize")
     }
 }
 

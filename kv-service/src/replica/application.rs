@@ -243,7 +243,7 @@ mod tests {
 
     #[test]
     fn an_application_fulfils_the_contract_of_state_machines() {
-        let command = |number: u64| postcard::to_stdvec(&number).unwrap();
+        let command = |number: u64| postcard::to_vec(&number).unwrap();
         check_state_machine(Simple::<Sums>::default, command).unwrap_or_else(|failure| panic!("{failure}"));
     }
 }

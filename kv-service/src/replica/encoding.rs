@@ -14,6 +14,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use postcard::{DecodeError, DeserializerError, SerializerError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -30,11 +31,55 @@ pub(super) const TRAILER_BYTES: usize = 12 + TAG_BYTES;
 pub(super) const UNSUPPORTED: &str =
     "postcard does not support serde's attributes flatten, tag, untagged and skip_serializing_if";
 
+/// Why postcard has failed. Its own errors show only the names of their variants, such as `Pop`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum PostcardError {
+    #[error("the bytes end before the value does")]
+    Truncated,
+    #[error("the bytes are not a valid {0}")]
+    Invalid(&'static str),
+    #[error("bytes are left over after the value")]
+    LeftOver,
+    #[error("the type needs a self-describing format")]
+    NeedsDescription,
+    #[error("a sequence or a map does not know its length")]
+    UnknownLength,
+    #[error("the type rejects the value, for example because it lacks that variant")]
+    Rejected,
+}
+
+impl<P, F> From<DeserializerError<P, F>> for PostcardError {
+    fn from(error: DeserializerError<P, F>) -> Self {
+        match error {
+            DeserializerError::Decode(DecodeError::Pop(_)) => Self::Truncated,
+            DeserializerError::Decode(DecodeError::BadVarint) => Self::Invalid("integer"),
+            DeserializerError::Decode(DecodeError::BadBool) => Self::Invalid("bool"),
+            DeserializerError::Decode(DecodeError::BadOption) => Self::Invalid("Option"),
+            DeserializerError::Decode(DecodeError::BadUtf8) => Self::Invalid("string"),
+            DeserializerError::Decode(DecodeError::BadChar) => Self::Invalid("char"),
+            DeserializerError::UnsupportedDeserAny
+            | DeserializerError::UnsupportedDeserIdent
+            | DeserializerError::UnsupportedDeserIgnoredAny => Self::NeedsDescription,
+            DeserializerError::Custom(_) => Self::Rejected,
+            _ => Self::Invalid("value"),
+        }
+    }
+}
+
+impl<P, F> From<SerializerError<P, F>> for PostcardError {
+    fn from(error: SerializerError<P, F>) -> Self {
+        match error {
+            SerializerError::SeqLengthUnknown => Self::UnknownLength,
+            _ => Self::Rejected,
+        }
+    }
+}
+
 /// Why a value must not be stored.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Unencodable {
     #[error("{0}. {UNSUPPORTED}")]
-    Postcard(#[from] postcard::Error),
+    Postcard(#[from] PostcardError),
     #[error("{SKIPPED_VARIANT}")]
     OtherVariant,
 }
@@ -46,22 +91,22 @@ pub(super) const SKIPPED_VARIANT: &str = "an enum variant decodes as a different
 /// permanently. The decoded value must have the same enum variants, unless its `Deserialize` implementation has merely
 /// normalised it.
 pub(super) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>, Unencodable> {
-    let bytes = postcard::to_stdvec(value)?;
-    match postcard::take_from_bytes::<T>(&bytes)? {
+    let bytes = postcard::to_vec(value).map_err(PostcardError::from)?;
+    match postcard::take_from_bytes::<T>(&bytes).map_err(PostcardError::from)? {
         (decoded, [])
             if variant_checksum(&decoded) == variant_checksum(value) || is_normal_form(&decoded) =>
         {
             Ok(bytes)
         }
         (_, []) => Err(Unencodable::OtherVariant),
-        _ => Err(postcard::Error::DeserializeBadEncoding.into()),
+        _ => Err(PostcardError::LeftOver.into()),
     }
 }
 
 /// Whether another round trip leaves the variants unchanged. Normalisation is idempotent, whereas a `#[serde(skip)]`
 /// variant shifts the variants after it on every round trip.
 fn is_normal_form<T: Serialize + DeserializeOwned>(value: &T) -> bool {
-    let Ok(bytes) = postcard::to_stdvec(value) else { return false };
+    let Ok(bytes) = postcard::to_vec(value) else { return false };
     matches!(postcard::take_from_bytes::<T>(&bytes), Ok((again, [])) if variant_checksum(&again) == variant_checksum(value))
 }
 
@@ -120,8 +165,8 @@ impl<'a> StoredCommand<'a> {
         } else {
             self.bytes.len()
         };
-        let (value, rest) =
-            postcard::take_from_bytes(&self.bytes[..length]).map_err(|error| error.to_string())?;
+        let (value, rest) = postcard::take_from_bytes(&self.bytes[..length])
+            .map_err(|error| PostcardError::from(error).to_string())?;
         match (self.suffix, rest.len()) {
             (_, 0) | (Suffix::OptionalTag, TAG_BYTES) => {}
             (Suffix::Trailer(_), left) => return Err(format!("{left} of its {length} bytes are left over")),
@@ -212,6 +257,6 @@ mod tests {
 
     #[test]
     fn a_value_that_cannot_be_decoded_is_not_encoded() {
-        assert_eq!(encode(&serde_json::json!({ "a": 1 })), Err(postcard::Error::WontImplement.into()));
+        assert_eq!(encode(&serde_json::json!({ "a": 1 })), Err(PostcardError::NeedsDescription.into()));
     }
 }

@@ -53,7 +53,7 @@ pub(super) enum Request {
 
 impl Request {
     pub(super) fn encode(&self, tail: Bytes) -> Message {
-        Message { head: postcard::to_stdvec(self).expect("serializing to memory cannot fail").into(), tail }
+        Message { head: postcard::to_vec(self).expect("serializing to memory cannot fail").into(), tail }
     }
 
     /// Sends the request and waits up to `limit` for the response. The timeout is extended on high-latency links.

@@ -119,7 +119,7 @@ impl<M: StateMachine> RequestHandler<M> {
 
     async fn serve_lead_request(self: Arc<Self>, request: LeadRequest, responder: Responder) {
         let response = self.preference().respond(request, self.states_differ()).await;
-        let tail = postcard::to_stdvec(&response).expect("serializing to memory cannot fail").into();
+        let tail = postcard::to_vec(&response).expect("serializing to memory cannot fail").into();
         responder.send(Verdict::Done { committed: None }, Message { head: Bytes::new(), tail });
     }
 
@@ -209,7 +209,7 @@ impl<M: StateMachine> Handler for RequestHandler<M> {
 
 /// Sends a `Done` response with `value` as its head.
 fn respond(responder: Responder, value: Option<impl Serialize>) {
-    let head = value.map(|value| postcard::to_stdvec(&value).expect("serializing to memory cannot fail"));
+    let head = value.map(|value| postcard::to_vec(&value).expect("serializing to memory cannot fail"));
     responder.send(
         Verdict::Done { committed: None },
         Message { head: head.unwrap_or_default().into(), tail: Bytes::new() },

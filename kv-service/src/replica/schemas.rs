@@ -437,5 +437,5 @@ fn conflict(state: &State, version: u32) -> Option<String> {
 }
 
 fn encode(shapes: &ByVersion) -> Bytes {
-    postcard::to_stdvec(shapes).expect("serializing to memory cannot fail").into()
+    postcard::to_vec(shapes).expect("serializing to memory cannot fail").into()
 }

@@ -225,8 +225,8 @@ mod tests {
         sessions.apply(id, 5, || 9_u8).unwrap();
         let id = [135, 128, 128, 128, 128, 128, 128, 128, 128, 2];
         let expected = [&[3, 2, 1][..], &id, &[2, 1, 5, 9, 1, 2], &id].concat();
-        assert_eq!(postcard::to_stdvec(&sessions).unwrap(), expected);
+        assert_eq!(postcard::to_vec(&sessions).unwrap(), expected);
         assert_eq!(postcard::from_bytes(&expected), Ok(sessions));
-        assert_eq!(postcard::to_stdvec(&[SessionError::Expired, SessionError::Superseded]).unwrap(), [0, 1]);
+        assert_eq!(postcard::to_vec(&[SessionError::Expired, SessionError::Superseded]).unwrap(), [0, 1]);
     }
 }

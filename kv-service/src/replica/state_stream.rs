@@ -8,14 +8,17 @@
 //! The snapshot's last two fields are the *trailer*, which lets the reader check that decoding consumed exactly the
 //! state's bytes. Earlier releases neither write nor read the trailer.
 
-use std::cell::OnceCell;
+mod deserializer;
+
 use std::io::{self, BufWriter, Read, Write};
 
-use postcard::de_flavors::Flavor;
+use postcard::ser_flavors::Flavor;
+use postcard::{SerializerError, UnexpectedEnd};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::encoding::{MAGIC, UNSUPPORTED, warn_trailing_bytes};
+use super::encoding::{MAGIC, PostcardError, Unencodable, warn_trailing_bytes};
+use deserializer::{BorrowArena, Source};
 
 const BUFFER_BYTES: usize = 64 << 10;
 const HEADER_BYTES: usize = 32;
@@ -33,32 +36,43 @@ pub(super) fn write(state: &impl Serialize, version: u32, out: &mut dyn Write) -
     if version > 1 {
         out.write_all(&header(version))?;
     }
-    let mut counted = CountingWriter { out, bytes: 0, error: None };
-    let encoded = postcard::to_io(state, BufWriter::with_capacity(BUFFER_BYTES, &mut counted)).map(drop);
-    counted.error.map_or(Ok(()), Err)?;
-    encoded.map_err(|error| {
-        io::Error::other(format!("postcard cannot encode the state: {error}. {UNSUPPORTED}"))
+    let sink = Sink { out: BufWriter::with_capacity(BUFFER_BYTES, &mut *out), bytes: 0 };
+    let length = postcard::serialize_with_flavor(state, sink).map_err(|error| match error {
+        // The snapshot store needs the original error to detect a full disk.
+        SerializerError::PushError(error) | SerializerError::FinalizeError(error) => error,
+        error => {
+            let reason = Unencodable::Postcard(error.into());
+            io::Error::other(format!("postcard cannot encode the state: {reason}"))
+        }
     })?;
-    counted.out.write_all(&trailer(counted.bytes))
+    out.write_all(&trailer(length))
 }
 
-/// Counts the bytes written, and saves the first I/O error. Postcard discards that error, but the snapshot store needs
-/// it to detect a full disk.
-struct CountingWriter<'a> {
-    out: &'a mut dyn Write,
+/// Writes the encoded state, and counts its bytes.
+struct Sink<W: Write> {
+    out: BufWriter<W>,
     bytes: u64,
-    error: Option<io::Error>,
 }
 
-impl Write for CountingWriter<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.out.write_all(bytes).map_err(|error| self.error.get_or_insert(error).kind())?;
-        self.bytes += bytes.len() as u64;
-        Ok(bytes.len())
+impl<W: Write> Flavor for Sink<W> {
+    type Output = u64;
+    type PushError = io::Error;
+    type FinalizeError = io::Error;
+
+    #[inline]
+    fn try_push(&mut self, byte: u8) -> io::Result<()> {
+        self.try_extend(&[byte])
     }
 
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+    #[inline]
+    fn try_extend(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.bytes += bytes.len() as u64;
+        self.out.write_all(bytes)
+    }
+
+    fn finalize(self) -> io::Result<u64> {
+        self.out.into_inner().map_err(|error| error.into_error())?;
+        Ok(self.bytes)
     }
 }
 
@@ -102,10 +116,10 @@ impl<'a> StateReader<'a> {
     }
 
     #[inline]
-    fn take(&mut self, count: usize) -> postcard::Result<&[u8]> {
+    fn take(&mut self, count: usize) -> Result<&[u8], UnexpectedEnd> {
         while self.buffer.len() - self.cursor < count {
             if !self.refill() {
-                return Err(postcard::Error::DeserializeUnexpectedEnd);
+                return Err(UnexpectedEnd);
             }
         }
         self.cursor += count;
@@ -119,9 +133,8 @@ impl<'a> StateReader<'a> {
     /// Decodes the state, and reads to the end of the snapshot.
     pub(super) fn decode<T: DeserializeOwned>(&mut self) -> Result<T, String> {
         let arena = BorrowArena::default();
-        let source = Source { state: self, arena: &arena };
-        let value = T::deserialize(&mut postcard::Deserializer::from_flavor(source))
-            .map_err(|error| error.to_string())?;
+        let value = T::deserialize(&mut Source::new(self, &arena))
+            .map_err(|error| PostcardError::from(error).to_string())?;
         let used = self.position();
         self.cursor = self.buffer.len();
         while self.refill() {
@@ -141,56 +154,6 @@ impl<'a> StateReader<'a> {
             warn_trailing_bytes(self.position() - used);
         }
         Ok(value)
-    }
-}
-
-struct Source<'de, 'a> {
-    state: &'de mut StateReader<'a>,
-    /// The arena's last node, where new buffers are appended.
-    arena: &'de BorrowArena,
-}
-
-/// A linked list of buffers that keeps borrowed bytes alive until the whole state is decoded. Owned types such as
-/// `String` and `Vec` do not use it.
-#[derive(Default)]
-struct BorrowArena {
-    bytes: Box<[u8]>,
-    next: OnceCell<Box<Self>>,
-}
-
-impl Drop for BorrowArena {
-    /// Drops iteratively, because recursing through a long list would overflow the stack.
-    fn drop(&mut self) {
-        while let Some(mut next) = self.next.take() {
-            self.next = std::mem::take(&mut next.next);
-        }
-    }
-}
-
-impl<'de> Flavor<'de> for Source<'de, '_> {
-    type Remainder = ();
-    type Source = ();
-
-    #[inline]
-    fn pop(&mut self) -> postcard::Result<u8> {
-        self.state.take(1).map(|bytes| bytes[0])
-    }
-
-    fn try_take_n(&mut self, count: usize) -> postcard::Result<&'de [u8]> {
-        let bytes = self.state.take(count)?.into();
-        self.arena = self.arena.next.get_or_init(|| Box::new(BorrowArena { bytes, next: OnceCell::new() }));
-        Ok(&self.arena.bytes)
-    }
-
-    fn try_take_n_temp<'a>(&'a mut self, count: usize) -> postcard::Result<&'a [u8]>
-    where
-        'de: 'a,
-    {
-        self.state.take(count)
-    }
-
-    fn finalize(self) -> postcard::Result<()> {
-        Ok(())
     }
 }
 

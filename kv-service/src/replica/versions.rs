@@ -73,7 +73,7 @@ pub(super) fn notes(version: u32, members: impl Iterator<Item = NodeId>) -> BTre
 /// Version 1 has no note.
 pub(super) fn note(version: u32) -> Vec<u8> {
     if version > 1 {
-        postcard::to_stdvec(&version).expect("serializing to memory cannot fail")
+        postcard::to_vec(&version).expect("serializing to memory cannot fail")
     } else {
         Vec::new()
     }
@@ -493,7 +493,7 @@ mod tests {
     #[test]
     fn the_version_response_is_wire_compatible_with_earlier_releases() {
         let now = SupportedVersions { newest: 3, allowed: 1 };
-        let head = postcard::to_stdvec(&Advertised { now, expected: 2 }).unwrap();
+        let head = postcard::to_vec(&Advertised { now, expected: 2 }).unwrap();
         assert_eq!(postcard::from_bytes(&head), Ok((3_u32, 1_u32)));
         let fields = |head: &[u8]| {
             let Advertised { now, expected } = Advertised::decode(head);

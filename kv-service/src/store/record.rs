@@ -117,9 +117,9 @@ pub(super) fn lease(Lease { id, ttl_ms, granted, deadline, granter }: Lease) -> 
 /// Creates the record of the users and roles, followed by that of the limits if there are any.
 pub(super) fn access(access: &Access) -> SmallRecord {
     let cannot_fail = "plain data written to memory cannot fail";
-    let mut records = small_record(ACCESS, [&postcard::to_stdvec(access).expect(cannot_fail)]);
+    let mut records = small_record(ACCESS, [&postcard::to_vec(access).expect(cannot_fail)]);
     if !access.limits().is_empty() {
-        records.extend(small_record(LIMITS, [&postcard::to_stdvec(access.limits()).expect(cannot_fail)]));
+        records.extend(small_record(LIMITS, [&postcard::to_vec(access.limits()).expect(cannot_fail)]));
     }
     records
 }

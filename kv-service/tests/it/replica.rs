@@ -99,7 +99,7 @@ async fn each_replica_serves_commands_and_reads_right_after_startup() {
         assert_eq!(replica.read(Consistency::Serializable, |counter| counter.0).await, Ok(expected));
     }
     for replica in &replicas {
-        let encoded = postcard::to_stdvec(&0_i64).unwrap();
+        let encoded = postcard::to_vec(&0_i64).unwrap();
         assert_eq!(replica.propose(encoded.clone()).await.unwrap().reply, Some(13));
         let too_long = replica.propose(vec![0; 100 << 20]).await;
         assert_matches!(too_long, Err(ProposeError::TooLarge { .. }));
@@ -108,7 +108,7 @@ async fn each_replica_serves_commands_and_reads_right_after_startup() {
         assert!(metrics.log.entries.get() >= 3 && metrics.network.bytes_sent.get() > 0);
     }
     let node = replicas[leader(&replicas).await].node();
-    assert_eq!(node.propose(postcard::to_stdvec(&1_i64).unwrap()).await.unwrap().reply, Some(14));
+    assert_eq!(node.propose(postcard::to_vec(&1_i64).unwrap()).await.unwrap().reply, Some(14));
     let (done, outcome) = tokio::sync::oneshot::channel();
     let term = node.observe().borrow().term;
     node.submit_in_term(term.next(), vec![0].into(), |result| drop(done.send(result))).await;

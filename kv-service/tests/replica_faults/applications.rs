@@ -202,7 +202,7 @@ impl<const VERSION: u32> Database<VERSION> {
 
     fn checkpoint(&self) -> Result<(), ApplyError> {
         let mut file = NamedTempFile::new_in(self.file.parent().ok_or("the file has no directory")?)?;
-        file.write_all(&postcard::to_stdvec(&(self.applied, &self.journal))?)?;
+        file.write_all(&postcard::to_vec(&(self.applied, &self.journal))?)?;
         file.persist(&self.file)?;
         Ok(())
     }

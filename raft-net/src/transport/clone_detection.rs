@@ -408,7 +408,7 @@ mod tests {
         assert_eq!(registry.places(), KnownAddresses::default());
         assert!(admits(&mut registry, "b:1", None), "a member can move");
         assert!(!admits(&mut registry, "b:1", Some("a:1")));
-        let stored = postcard::to_stdvec(&registry.places()).unwrap();
+        let stored = postcard::to_vec(&registry.places()).unwrap();
         assert_eq!(stored, b"\x01\x01\x03a:1\x03a:1\x00\x01\x03b:1\x00", "the stored form must not change");
 
         let mut registry = PlaceRegistry::new(postcard::from_bytes(&stored).unwrap(), registry.lineage());

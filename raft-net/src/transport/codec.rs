@@ -21,8 +21,6 @@ mod tests;
 
 pub use snapshot::SnapshotMessage;
 
-use std::mem;
-
 use bytes::Bytes;
 use raft_core::block::{Block, BlockError, BlockHeader, Blocks, ROW_BYTES};
 use raft_core::configuration::ConfigurationError;
@@ -46,8 +44,6 @@ pub enum CodecError {
     Header {
         /// The expected kind of message.
         what: &'static str,
-        /// The error from postcard.
-        source: postcard::Error,
     },
     /// A field has an invalid value.
     #[error("{what}: invalid {field}")]
@@ -178,9 +174,7 @@ impl Encoder {
 
     fn start(&mut self, what: &'static str, header: &impl Serialize) -> Result<(), CodecError> {
         self.head.clear();
-        let head = postcard::to_extend(header, mem::take(&mut self.head));
-        self.head = head.map_err(|source| CodecError::Header { what, source })?;
-        Ok(())
+        postcard::serialize_with_flavor(header, &mut self.head).map_err(|_| CodecError::Header { what })
     }
 }
 
@@ -262,8 +256,7 @@ fn take_blocks(
 
 /// Decodes the postcard value at the start of `head`. Also returns the bytes after it.
 fn split_header<T: DeserializeOwned>(what: &'static str, head: &Bytes) -> Result<(T, Bytes), CodecError> {
-    let unreadable = |source| CodecError::Header { what, source };
-    let (header, rest) = postcard::take_from_bytes(head).map_err(unreadable)?;
+    let (header, rest) = postcard::take_from_bytes(head).map_err(|_| CodecError::Header { what })?;
     Ok((header, head.slice(head.len() - rest.len()..)))
 }
 

@@ -256,7 +256,7 @@ impl Answer {
 fn encode(opening: &Opening, body: &impl Serialize, out: &mut WriteBuffer) -> Result<(), CodecError> {
     let mut head = Vec::new();
     opening.encode(&mut head)?;
-    let head = postcard::to_extend(body, head).map_err(header_error)?;
+    let head = postcard::serialize_with_flavor(body, head).map_err(|_| INVALID_HELLO)?;
     Ok(out.push(&head, [])?)
 }
 
@@ -265,12 +265,10 @@ fn encode(opening: &Opening, body: &impl Serialize, out: &mut WriteBuffer) -> Re
 /// # Errors
 /// [`CodecError::Header`] if the body is invalid for this protocol version.
 pub fn decode_body<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, CodecError> {
-    postcard::from_bytes(bytes).map_err(header_error)
+    postcard::from_bytes(bytes).map_err(|_| INVALID_HELLO)
 }
 
-const fn header_error(source: postcard::Error) -> CodecError {
-    CodecError::Header { what: "hello", source }
-}
+const INVALID_HELLO: CodecError = CodecError::Header { what: "hello" };
 
 impl Opening {
     /// Appends the opening in the layout that the module documentation describes.

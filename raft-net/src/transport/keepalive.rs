@@ -31,9 +31,7 @@ struct Keepalive {
     is_busy: bool,
 }
 
-const fn invalid(source: postcard::Error) -> CodecError {
-    CodecError::Header { what: "keepalive", source }
-}
+const INVALID: CodecError = CodecError::Header { what: "keepalive" };
 
 /// Reads an accepted connection, and sends keepalives.
 pub(crate) struct KeepaliveSender {
@@ -87,7 +85,7 @@ impl KeepaliveSender {
         if self.stream.is_flushed() {
             let keepalive = Keepalive { received: self.stream.bytes_received(), is_busy };
             drop(self.stream.push(|_, out| {
-                let head = postcard::to_stdvec(&keepalive).map_err(invalid)?;
+                let head = postcard::to_vec(&keepalive).map_err(|_| INVALID)?;
                 Ok(out.push(&head, [])?)
             }));
         }
@@ -139,7 +137,7 @@ impl KeepaliveMonitor {
     }
 
     fn on_keepalive(&mut self, frame: &Frame, sent: u64) -> Result<(), ConnectionError> {
-        let Keepalive { received, is_busy } = postcard::from_bytes(&frame.head).map_err(invalid)?;
+        let Keepalive { received, is_busy } = postcard::from_bytes(&frame.head).map_err(|_| INVALID)?;
         if is_busy || received > self.acknowledged || received >= sent {
             self.stalled_for = Duration::ZERO;
         } else {
@@ -171,6 +169,6 @@ mod tests {
     #[test]
     fn the_encoding_of_a_keepalive_is_fixed() {
         let keepalive = Keepalive { received: 300, is_busy: true };
-        assert_eq!(postcard::to_stdvec(&keepalive).unwrap(), [0xac, 0x02, 1]);
+        assert_eq!(postcard::to_vec(&keepalive).unwrap(), [0xac, 0x02, 1]);
     }
 }

@@ -146,7 +146,7 @@ mod tests {
             has_stopped: false,
             originals: [(ID, run(b"original", 5))].into(),
         };
-        let stored = postcard::to_stdvec(&lineage).unwrap();
+        let stored = postcard::to_vec(&lineage).unwrap();
         assert_eq!(stored, b"\x03a:1ownownow\x03parentpa\x04\x01\x00\x01\x02original\x05");
     }
 }

@@ -49,7 +49,7 @@ async fn a_refused_caller_gets_the_reason_and_the_connection_is_closed() {
 async fn a_peer_without_a_minor_version_is_refused_in_both_directions() {
     const ADVICE: &str = "runs release 0.1.5 or older: upgrade all nodes to 0.1.9 first";
     fn old_frame(body: &impl serde::Serialize) -> Vec<u8> {
-        postcard::to_extend(body, b"\x01\0\x03\0\x02\0\0\0\0\0\0\0\x02\0n2".to_vec()).unwrap()
+        postcard::serialize_with_flavor(body, b"\x01\0\x03\0\x02\0\0\0\0\0\0\0\x02\0n2".to_vec()).unwrap()
     }
     let traces = Traces::record();
     let wires = Wires::default();

@@ -50,7 +50,7 @@ impl Wire {
 
     /// Queues a frame, which [`transfer`](Self::transfer) sends.
     pub(super) fn push(&mut self, prefix: &impl Serialize, message: &Message) -> io::Result<()> {
-        let mut head = postcard::to_stdvec(prefix).map_err(io::Error::other)?;
+        let mut head = postcard::to_vec(prefix).map_err(io::Error::other)?;
         head.extend_from_slice(&message.head);
         head.extend_from_slice(&crc32fast::hash(&message.tail).to_le_bytes());
         self.is_writing = true;
@@ -110,7 +110,8 @@ impl Wire {
             self.inbox = BytesMut::new();
         }
         let head = strip_checksum(&frame.head, &frame.tail)?;
-        let (prefix, head) = postcard::take_from_bytes(head).map_err(io::Error::other)?;
+        let (prefix, head) =
+            postcard::take_from_bytes(head).map_err(|_| io::Error::other("the frame head is invalid"))?;
         Ok(Some((prefix, Message { head: frame.head.slice_ref(head), tail: frame.tail })))
     }
 }

@@ -143,7 +143,8 @@ impl fmt::Debug for SideFiles {
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    let mut bytes = postcard::to_extend(value, vec![VERSION]).expect("serializing to a Vec cannot fail");
+    let mut bytes =
+        postcard::serialize_with_flavor(value, vec![VERSION]).expect("serializing to a Vec cannot fail");
     bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
     bytes
 }

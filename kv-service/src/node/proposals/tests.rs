@@ -29,7 +29,7 @@ fn only_the_proposing_process_keeps_a_reply() {
     let tag = local.next();
     let foreign = other.next();
     assert_eq!(tag.bytes(), [7, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0]);
-    assert_eq!(postcard::to_stdvec(&tag.attempt(Term(3))).unwrap(), [3, 7, 1, 1]);
+    assert_eq!(postcard::to_vec(&tag.attempt(Term(3))).unwrap(), [3, 7, 1, 1]);
     let id = observe(&local, 1, 1, &tag.bytes());
     observe(&other, 1, 1, &tag.bytes());
     assert!(local.offer(Applied { id, reply: 5 }).is_none());

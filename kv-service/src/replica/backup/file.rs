@@ -78,7 +78,7 @@ pub(super) fn write(path: &Path, head: &Head, view: Box<dyn SnapshotView>) -> io
 
 fn write_checked(path: &Path, head: &Head, view: Box<dyn SnapshotView>) -> io::Result<()> {
     let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
-    let head = postcard::to_stdvec(head).map_err(io::Error::other)?;
+    let head = postcard::to_vec(head).map_err(io::Error::other)?;
     let length = u32::try_from(head.len()).map_err(io::Error::other)?;
     let mut out = Checksummed { out: BufWriter::new(&file), hasher: crc32fast::Hasher::new() };
     out.write_all(&[MAGIC, &FORMAT.to_le_bytes()[..], &length.to_le_bytes(), &head].concat())?;

@@ -156,16 +156,16 @@ mod tests {
             is_trusted: true,
         };
         let old_fields = (LogIndex(7), Some(fingerprint.digest), Duration::ZERO);
-        let bytes = postcard::to_stdvec(&response).unwrap();
+        let bytes = postcard::to_vec(&response).unwrap();
         assert_eq!(
             (postcard::from_bytes(&bytes), DigestResponse::decode(&bytes)),
             (Ok(old_fields), Some(response))
         );
-        let earlier = DigestResponse::decode(&postcard::to_stdvec(&old_fields).unwrap()).unwrap();
+        let earlier = DigestResponse::decode(&postcard::to_vec(&old_fields).unwrap()).unwrap();
         assert_eq!(earlier.fingerprint, Some(Fingerprint { byte_order: None, ..fingerprint }));
         let with_order = (old_fields, fingerprint.byte_order);
         assert_eq!(postcard::from_bytes(&bytes), Ok(with_order));
-        let earlier = DigestResponse::decode(&postcard::to_stdvec(&with_order).unwrap());
+        let earlier = DigestResponse::decode(&postcard::to_vec(&with_order).unwrap());
         assert_eq!(earlier, Some(DigestResponse { is_trusted: false, ..response }));
     }
 }

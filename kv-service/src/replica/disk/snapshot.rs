@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 
 use super::DatabaseView;
 use crate::replica::digest::skipped_field;
-use crate::replica::encoding::{self, UNSUPPORTED};
+use crate::replica::encoding::{self, PostcardError, UNSUPPORTED, Unencodable};
 
 const BUFFER_BYTES: usize = 64 << 10;
 const MAX_HEADER_FRAME_BYTES: u64 = 16;
@@ -106,7 +106,7 @@ fn latch_error(first: &mut Option<io::Error>, error: io::Error) -> io::Error {
 }
 
 fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
-    postcard::to_stdvec(value).map_err(|error| unencodable(format!("{error}. {UNSUPPORTED}")))
+    postcard::to_vec(value).map_err(|error| unencodable(Unencodable::Postcard(error.into())))
 }
 
 fn unencodable(reason: impl fmt::Display) -> io::Error {
@@ -205,7 +205,7 @@ impl<'a> SnapshotReader<'a> {
                 return Ok(Some(record));
             }
             Ok((_, rest)) => format!("{} bytes are left over", rest.len()),
-            Err(error) => error.to_string(),
+            Err(error) => PostcardError::from(error).to_string(),
         };
         let message = format!(
             "a version {} snapshot record does not decode as `{}` ({reason}): `restore` must read the types that `freeze` \

@@ -146,14 +146,14 @@ fn shape_rejects_exactly_what_its_type_cannot_decode() {
     for (role, number) in
         [(Appended::Guest, -32_768), (Appended::Guest, 32_768), (Appended::Admin { level: 0 }, 0)]
     {
-        let bytes = postcard::to_stdvec(&("text", 1.5_f64, vec![None, Some(role)], number as i64)).unwrap();
+        let bytes = postcard::to_vec(&("text", 1.5_f64, vec![None, Some(role)], number as i64)).unwrap();
         assert_eq!(shape.rejects(&bytes), postcard::from_bytes::<Old>(&bytes).is_err(), "{bytes:?}");
     }
 }
 
 #[test]
 fn the_encoding_of_a_shape_never_changes() {
-    let bytes = postcard::to_stdvec(&Shape::of::<(i64, f32, Vec<String>, Role)>()).unwrap();
+    let bytes = postcard::to_vec(&Shape::of::<(i64, f32, Vec<String>, Role)>()).unwrap();
     let expected = b"\x04\x04\x010\x00\x01\x40\x011\x01\x20\x012\x03\x01\x013\x04\x02\x06Member\x02\x05Guest\x03\x01\x00\x02\x00\x00";
     assert_eq!(bytes, expected);
 }

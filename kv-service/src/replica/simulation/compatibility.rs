@@ -14,6 +14,7 @@ use super::history::{
 };
 use super::text::{name, sorted, truncated_debug};
 use crate::replica::application::{Application, codec, shapes};
+use crate::replica::encoding::PostcardError;
 
 /// How many old commands must decode in the new program before an unknown variant is diagnosed as a new command.
 const OLD_COMMAND_SAMPLES: usize = 256;
@@ -253,8 +254,7 @@ impl<Old: Comparable, A: Comparable> ProgramPair<'_, Old, A> {
         // Rule out a changed field first, since misaligned bytes can also look like an unknown variant.
         (0..OLD_COMMAND_SAMPLES).try_for_each(|_| self.old_command(dice).map(drop))?;
         let values = [("new command", truncated_debug(&command)), ("error", format!("the command {reason}"))];
-        // Serde reports an unknown variant with a custom error.
-        Err(if reason.contains(&postcard::Error::SerdeDeCustom.to_string()) {
+        Err(if reason.contains(&PostcardError::Rejected.to_string()) {
             let problem = "a new command is proposed before the cluster version is raised: the old program cannot read \
                  it, so no replica can roll back to that program";
             Self::incompatibility(Cause::NewCommand, problem, &values, REFUSE_COMMAND)

@@ -179,7 +179,7 @@ impl State {
             result = Err(Refusal::NoRoom);
         }
         self.head.clear();
-        postcard::to_io(&Reply { id, revision, term, index, result }, &mut self.head)
+        postcard::serialize_with_flavor(&Reply { id, revision, term, index, result }, &mut self.head)
             .expect("plain data written to memory cannot fail");
         // The buffer is swapped with the connection's, which may have different limits.
         self.frames.set_limits(self.limits);

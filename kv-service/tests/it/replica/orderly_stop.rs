@@ -18,7 +18,7 @@ use crate::cluster::{WAIT_TIMEOUT, eventually};
 async fn write_until_stopped(replica: &Node, writer: usize, acknowledged: &AtomicI64) {
     loop {
         let result = match writer % 2 {
-            0 => replica.propose(postcard::to_stdvec(&1_i64).expect("a number")).await.map(drop),
+            0 => replica.propose(postcard::to_vec(&1_i64).expect("a number")).await.map(drop),
             _ => replica.execute(&1).await.map(drop),
         };
         match result {
@@ -72,7 +72,7 @@ async fn a_slow_leader_answers_the_untagged_commands_of_other_replicas_before_it
             eventually("the entry", async || (logged().await > before).then_some(())).await;
             replicas[at].stop_shared().await.unwrap();
         };
-        tokio::join!(replicas[(at + 1) % 3].propose(postcard::to_stdvec(&1_i64).unwrap()), stop).0
+        tokio::join!(replicas[(at + 1) % 3].propose(postcard::to_vec(&1_i64).unwrap()), stop).0
     };
     let (_, applied) = tokio::join!(slow, stop_under_load);
     assert_eq!(applied.unwrap().reply, Some(1));

@@ -106,7 +106,7 @@ fn spawn(work: &Work, dir: &Path) -> Result<(), ApplyError> {
     let job =
         Job { earlier_results: RESULTS.with_borrow(Vec::clone), dir: dir.to_owned(), work: work.clone() };
     let job_file = dir.with_extension("job");
-    fs::write(&job_file, postcard::to_stdvec(&job)?)?;
+    fs::write(&job_file, postcard::to_vec(&job)?)?;
     let mut child = Command::new(env::current_exe()?);
     // The test harness names each thread after its test.
     match thread::current().name() {

@@ -14,7 +14,7 @@ use tokio::runtime::Handle;
 use super::{CheckResult, Rule};
 use crate::replica::disk::snapshot::{self, Header};
 use crate::replica::disk::{Batch, DatabaseView, DiskApplication, SnapshotReader};
-use crate::replica::encoding::encode;
+use crate::replica::encoding::{PostcardError, encode};
 
 pub(super) const ENTRIES: usize = 120;
 const ENTRIES_PER_TERM: usize = 25;
@@ -51,7 +51,7 @@ impl Log {
     ) -> Result<Vec<A::Reply>, ApplyError> {
         let mut commands = Vec::new();
         for bytes in self.0[after..through].iter().flatten() {
-            commands.push((A::VERSION, postcard::from_bytes(bytes)?));
+            commands.push((A::VERSION, postcard::from_bytes(bytes).map_err(PostcardError::from)?));
         }
         let count = commands.len();
         let last = entry_id(through);

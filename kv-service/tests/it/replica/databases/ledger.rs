@@ -67,7 +67,7 @@ impl<const VERSION: u32> Ledger<VERSION> {
 
     pub(super) fn commit(&self, applied: EntryId, rows: &[u64]) -> Result<(), ApplyError> {
         let temp_path = self.file.with_extension("part");
-        fs::write(&temp_path, postcard::to_stdvec(&(applied, rows))?)?;
+        fs::write(&temp_path, postcard::to_vec(&(applied, rows))?)?;
         Ok(fs::rename(temp_path, &self.file)?)
     }
 

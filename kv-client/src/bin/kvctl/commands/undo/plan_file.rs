@@ -77,7 +77,7 @@ impl PlanWriter {
         if !step.action.writes() {
             step.value.clear();
         }
-        push_record(&mut self.buffer, &postcard::to_extend(&step, Vec::new())?);
+        push_record(&mut self.buffer, &postcard::to_vec(&step)?);
         if self.buffer.len() >= WRITE_BUFFER_BYTES {
             self.spool.append(&self.buffer)?;
             self.buffer.clear();
@@ -263,7 +263,8 @@ impl PlanFile {
         if payload.is_empty() {
             return Ok(None);
         }
-        let step = postcard::from_bytes(&payload).with_context(context)?;
+        let step =
+            postcard::from_bytes(&payload).ok().context("the step is invalid").with_context(context)?;
         *offset += RECORD_HEAD_BYTES + payload.len() as u64;
         Ok(Some(step))
     }
