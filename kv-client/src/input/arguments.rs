@@ -10,7 +10,7 @@ use clap::builder::{PathBufValueParser, PossibleValue, TypedValueParser};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-use crate::escape::printable;
+use crate::escape::{printable, without_login};
 
 /// Installs this module's lenient parsers for all path arguments and boolean environment variables, including those of
 /// subcommands. Also keeps the values of environment variables, which may be secrets, out of `--help`.
@@ -53,8 +53,8 @@ pub fn innermost(matches: &ArgMatches) -> &ArgMatches {
     matches.subcommand().map_or(matches, |(_name, inner)| innermost(inner))
 }
 
-/// Escapes control characters in the arguments quoted by a clap error. PEM text starts with hyphens, so clap takes it
-/// for an unknown option, of which only the first word is shown.
+/// Escapes control characters and hides logins in the arguments quoted by a clap error. PEM text starts with hyphens, so
+/// clap takes it for an unknown option, of which only the first word is shown.
 #[must_use]
 pub fn printable_error(mut error: clap::Error) -> clap::Error {
     if error.kind() == ErrorKind::UnknownArgument
@@ -78,7 +78,7 @@ pub fn printable_error(mut error: clap::Error) -> clap::Error {
         }
     }
     let quoted = error.context().filter_map(|(kind, value)| match value {
-        ContextValue::String(text) => Some((kind, printable(text).into_owned())),
+        ContextValue::String(text) => Some((kind, printable(&without_login(text)).into_owned())),
         _ => None,
     });
     for (kind, text) in quoted.collect::<Vec<_>>() {

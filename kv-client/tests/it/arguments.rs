@@ -95,6 +95,21 @@ fn an_empty_prefix_changes_nothing() {
 }
 
 #[test]
+fn a_password_in_an_address_or_after_a_name_is_refused_and_not_printed() {
+    let bed = TestBed::new();
+    for (line, advice) in [
+        ("status -e ann:hunter2@127.0.0.1:1", "--user"),
+        ("status -e https://ann:hunter2@127.0.0.1:1", "https://…@127.0.0.1:1"),
+        ("import --from-etcd http://ann:hunter2@127.0.0.1:1", "--from-user"),
+        ("user add ann hunter2", "standard input"),
+        ("user passwd ann hunter2", "standard input"),
+    ] {
+        let run = bed.run(&line.split(' ').collect::<Vec<_>>()).exits_with(2).stderr_contains(advice);
+        assert!(!run.stderr.contains("hunter2"), "{run:?}");
+    }
+}
+
+#[test]
 fn a_secret_in_the_place_of_a_path_is_not_printed() {
     let bed = TestBed::new();
     let pem = "-----BEGIN PRIVATE KEY-----\nhunter2\n-----END PRIVATE KEY-----";

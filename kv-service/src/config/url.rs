@@ -3,6 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use kv_client::internal::escape::without_login;
 use raft_net::connector::UNIX_PREFIX;
 
 use crate::node::Address;
@@ -19,7 +20,7 @@ pub struct Url {
 #[error("{found:?} is not a URL (expected http://HOST:PORT, https://HOST:PORT, unix://PATH or unixs://PATH)")]
 #[non_exhaustive]
 pub struct UrlError {
-    /// The invalid text.
+    /// The invalid text, without any password.
     pub found: String,
 }
 
@@ -55,7 +56,7 @@ impl FromStr for Url {
     type Err = UrlError;
 
     fn from_str(text: &str) -> Result<Self, UrlError> {
-        let invalid = || UrlError { found: text.to_owned() };
+        let invalid = || UrlError { found: without_login(text).into_owned() };
         let (scheme, rest) = text.trim().split_once("://").ok_or_else(invalid)?;
         let (scheme, rest) = (scheme.to_ascii_lowercase(), rest.trim_end_matches('/'));
         let address = match scheme.as_str() {

@@ -157,11 +157,16 @@ fn remedy_without_members(nodes: &[StatusResult]) -> String {
     }
     let is_waiting =
         |error: &&NodeError| matches!(error.problem, Problem::HelloRefused(HelloRefusal::NotReady { .. }));
-    match failures(nodes).find(is_waiting) {
-        Some(node) => format!("{}. If its cluster runs elsewhere, add a member's address with -e", printable(&node.problem.to_string())),
-        None => "check that kvd is running on the nodes, and that their addresses are correct (-e, KV_ENDPOINTS). With \
-                 --etcdctl, kvctl reads etcdctl's environment variables instead, and uses port 2379".to_owned(),
+    if let Some(node) = failures(nodes).find(is_waiting) {
+        let problem = node.problem.to_string();
+        return format!(
+            "{}. If its cluster runs elsewhere, add a member's address with -e",
+            printable(&problem)
+        );
     }
+    "check that kvd is running on the nodes, and that their addresses are correct (-e, KV_ENDPOINTS). With --etcdctl, \
+     kvctl reads etcdctl's environment variables instead, and uses port 2379"
+        .to_owned()
 }
 
 /// Returns a remedy for the operator, based on the status of the nodes.

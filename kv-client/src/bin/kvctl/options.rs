@@ -122,6 +122,9 @@ pub(crate) fn parse_endpoint(text: &str) -> Result<String, &'static str> {
     if text.strip_prefix(UNIX_PREFIX).is_some_and(|path| !path.is_empty()) {
         return Ok(text.to_owned());
     }
+    if text.contains('@') {
+        return Err("expected HOST:PORT without a login: use --user");
+    }
     let address = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
     let port = address.rsplit_once(':').filter(|(host, _)| !host.is_empty() && !host.contains('/'));
     match port.map(|(_, port)| port.parse::<u16>()) {

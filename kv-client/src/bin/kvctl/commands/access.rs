@@ -2,6 +2,7 @@
 
 mod roles;
 
+use std::ffi::OsString;
 use std::io::{self, Write};
 use std::path::PathBuf;
 
@@ -43,6 +44,8 @@ pub(crate) enum UserCommand {
     Passwd {
         /// User name
         name: String,
+        #[command(flatten)]
+        stray: StrayPassword,
         /// Generate the password, and write it to this context file, or - for standard output. If the file exists, use its
         /// password
         #[arg(long, value_name = "FILE")]
@@ -75,6 +78,8 @@ pub(crate) enum UserCommand {
 pub(crate) struct AddUserArgs {
     /// User name
     name: String,
+    #[command(flatten)]
+    stray: StrayPassword,
     /// Comma-separated roles to grant. The root role has full access
     #[arg(long = "role", value_delimiter = ',', value_name = "ROLE,..")]
     roles: Vec<String>,
@@ -85,6 +90,23 @@ pub(crate) struct AddUserArgs {
     /// output. Repeating the command with the file keeps the password, and updates the rest
     #[arg(long, value_name = "FILE")]
     save: Option<PathBuf>,
+}
+
+// Takes the operands after a user's name, because clap would quote them in its error.
+#[derive(Debug, Args)]
+pub(crate) struct StrayPassword {
+    #[arg(hide = true)]
+    words: Vec<OsString>,
+}
+
+impl StrayPassword {
+    fn refuse(&self) -> Result<()> {
+        ensure!(
+            self.words.is_empty(),
+            Usage("give only the user's name: the password comes from the prompt, or from standard input")
+        );
+        Ok(())
+    }
 }
 
 #[derive(Debug, Subcommand)]
@@ -204,7 +226,8 @@ async fn resolve_roles(client: &Client, global: &Global, requested: Vec<String>)
 
 /// Adds a user and then grants each role. If it stops halfway, the hints say how to finish.
 async fn add_user(client: &Client, global: &Global, args: AddUserArgs) -> Result<()> {
-    let AddUserArgs { name, roles, prefixes, save } = args;
+    let AddUserArgs { name, stray, roles, prefixes, save } = args;
+    stray.refuse()?;
     let prefixes =
         prefixes.into_iter().map(|prefix| key_to_change(Some(prefix))).collect::<Result<Vec<_>, _>>()?;
     ensure!(prefixes.is_empty() || name != ROOT, Usage("root has access to all keys: remove --prefix"));
@@ -358,10 +381,11 @@ fn grant_hint(global: &Global, user: &str, role: &str) -> String {
 pub(crate) async fn user(client: &Client, global: &Global, command: UserCommand) -> Result<()> {
     let change = match command {
         UserCommand::Add(args) => return add_user(client, global, args).await,
-        UserCommand::Passwd { name, save: Some(path) } => {
-            return context::set_password(client, global, name, &path).await;
-        }
-        UserCommand::Passwd { name, save: None } => {
+        UserCommand::Passwd { name, stray, save } => {
+            stray.refuse()?;
+            if let Some(path) = save {
+                return context::set_password(client, global, name, &path).await;
+            }
             let password = password::read_new(&name).await?;
             return set_password(client, global, name, password).await;
         }

@@ -70,6 +70,9 @@ impl Source {
         if args.from_etcd.is_empty() {
             return Err(Usage("--from-etcd is empty (expected HOST:PORT)").into());
         }
+        if args.from_etcd.iter().any(|address| address.contains('@') && !address.starts_with("unix")) {
+            return Err(Usage("--from-etcd takes no login: use --from-user and KV_ETCD_PASSWORD").into());
+        }
         let is_encrypted = args.from_etcd.iter().any(|address| address.starts_with("https://"));
         if is_encrypted && args.from_ca.is_none() {
             return Err(Usage("etcd uses TLS: add --from-ca with its CA certificate").into());
