@@ -50,7 +50,7 @@ pub(super) fn run(
         election_timeout: forwarder.election_timeout,
         files: files.clone(),
         remedies: profile.remedies(),
-        learner: shared.recovered_learner.clone(),
+        second_cluster: shared.second_cluster.clone(),
     };
     let restore = RestoreWatch {
         lookout: Lookout::new(&shared.restore, local, connector, rivals::query_cluster),
@@ -60,7 +60,7 @@ pub(super) fn run(
         system_clock: host.system_clock(),
         remedies: profile.remedies(),
         wait_reason: wait_reason.clone(),
-        second_cluster: shared.recovered_learner.clone(),
+        second_cluster: shared.second_cluster.clone(),
     };
     Box::pin(async move {
         tokio::select! {

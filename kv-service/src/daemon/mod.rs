@@ -48,7 +48,7 @@ pub use error::RunError;
 pub(crate) use error::explain;
 pub(crate) use etcd_dir::{check_takeover, preflight};
 
-use crate::backup::continuous::{Archiver, BackupHost};
+use crate::backup::continuous::{ArchivedNode, Archiver, BackupHost};
 use crate::config::{BackupConfig, Config, PolicyConfig, Settings, memory};
 use crate::limits::QUIET_START_TIME;
 use crate::memory::{Limit, Memory};
@@ -213,16 +213,9 @@ fn start_archiver<H: BackupHost>(
 ) -> Option<Archiver> {
     let (settings, journal) = archive?;
     let settings = BackupConfig { data_dir: directory.path().to_owned(), ..settings };
-    let fs = directory.fs().clone();
-    Some(Archiver::start(
-        host,
-        fs,
-        settings,
-        node.clone(),
-        journal,
-        (clock.clone(), restore.clone()),
-        workers,
-    ))
+    let source =
+        ArchivedNode { node: node.clone(), journal, cluster_clock: clock.clone(), restore: restore.clone() };
+    Some(Archiver::start(host, directory.fs().clone(), settings, source, workers))
 }
 
 fn probe_responder(

@@ -43,7 +43,7 @@ pub(crate) use reason::{Origin, Reason};
 pub(crate) use restore::Voter;
 pub(crate) use restore::{ClusterView, Lookout, Restore, RestoreWatch, ViewQuery, check_refusal};
 pub(crate) use rules::Rules;
-pub(crate) use survivors::{RecoveredLearner, Superseded, SurvivorSearch};
+pub(crate) use survivors::{SecondCluster, Superseded, SurvivorSearch};
 
 /// How often a waiting node repeats the reason in its log.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(5);

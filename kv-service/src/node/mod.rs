@@ -24,6 +24,7 @@ pub(crate) mod promise;
 pub(crate) mod proposals;
 pub(crate) mod reconfiguration;
 pub(crate) mod remedies;
+pub(crate) mod watched;
 pub(crate) mod wiring;
 
 pub(crate) use address::Address;

@@ -17,7 +17,7 @@ use super::schemas::Schemas;
 use super::standing::Standing;
 use super::versions::Versions;
 use super::{Difference, ReadError, Replica, deadline};
-use crate::node::bootstrap::RecoveredLearner;
+use crate::node::bootstrap::SecondCluster;
 use crate::node::calls::forward::Forwarder;
 use crate::node::health::{NetworkFault, Problem, ProblemKind, StallDetector, stall_timeout};
 
@@ -46,7 +46,7 @@ pub(super) struct Health {
     cluster: Mutex<Option<String>>,
     /// Set if disaster recovery was run on two members of the same cluster, which created two separate clusters.
     pub(super) split_brain: Mutex<Option<String>>,
-    pub(super) learner: RecoveredLearner,
+    pub(super) second_cluster: SecondCluster,
 }
 
 impl Health {
@@ -194,7 +194,7 @@ impl<M: StateMachine> Replica<M> {
             }),
             cluster_problem.map(|text| ProblemKind::ClusterStuck.with_message(text)),
             self.versions.refusal().map(|text| ProblemKind::CommandTooNew.with_message(text)),
-            self.health.learner.warning().map(|text| ProblemKind::RecoveredLearner.with_message(text)),
+            self.health.second_cluster.warning().map(|text| ProblemKind::RecoveredLearner.with_message(text)),
             self.health.split_brain.lock().as_ref().map(|text| ProblemKind::SecondCluster.with_message(text)),
         ];
         problems.into_iter().flatten().collect()

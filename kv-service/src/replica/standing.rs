@@ -23,6 +23,7 @@ use super::Replica;
 use super::protocol::Request;
 use crate::node::calls::Verdict;
 use crate::node::calls::forward::Forwarder;
+use crate::node::watched;
 
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -89,11 +90,7 @@ impl Standing {
     }
 
     pub(super) fn update(&self, change: impl FnOnce(&mut Facts)) {
-        self.0.send_if_modified(|facts| {
-            let before = *facts;
-            change(facts);
-            *facts != before
-        });
+        watched::update(&self.0, change);
     }
 
     pub(super) async fn wait_for(&self, condition: impl FnMut(&Facts) -> bool) {

@@ -224,7 +224,7 @@ impl<M: StateMachine> Replica<M> {
             election_timeout: forwarder.election_timeout,
             files: directory.side_files(),
             remedies: RemedyTexts::LIBRARY,
-            learner: self.health.learner.clone(),
+            second_cluster: self.health.second_cluster.clone(),
         };
         let restore = RestoreWatch {
             lookout: Lookout::new(restore, &self.local, &self.connector, recovery::query_cluster),
@@ -237,7 +237,7 @@ impl<M: StateMachine> Replica<M> {
             remedies: RemedyTexts::LIBRARY,
             // The warning reports the wait. `wait_reason_tx` would make it the reason of an orderly stop.
             wait_reason: watch::Sender::new(None),
-            second_cluster: self.health.learner.clone(),
+            second_cluster: self.health.second_cluster.clone(),
         };
         let node = node.clone();
         let versions = Arc::clone(&self.versions);

@@ -77,7 +77,7 @@ use crate::config::url::Advertised;
 use crate::config::{MembershipConfig, RequestLimits, ServiceConfig};
 use crate::limits::{MAX_BACKUPS_PER_NODE, MAX_REQUEST_TIMEOUT};
 use crate::memory::Memory;
-use crate::node::bootstrap::{RecoveredLearner, Restore};
+use crate::node::bootstrap::{Restore, SecondCluster};
 use crate::node::calls::forward::Forwarder;
 use crate::node::data_dir::SideFiles;
 use crate::node::proposals::{Admissions, Tags};
@@ -167,7 +167,7 @@ pub(crate) struct Shared {
     pub(crate) access: SharedAccess,
     pub(crate) alarms: SharedAlarms,
     pub(crate) activity: Arc<store::Activity>,
-    pub(crate) recovered_learner: RecoveredLearner,
+    pub(crate) second_cluster: SecondCluster,
     pub(crate) restore: Restore,
     pub(crate) workers: Workers,
 }

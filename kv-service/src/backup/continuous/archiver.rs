@@ -27,6 +27,14 @@ const MARK_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long shutdown waits for the remaining entries to be uploaded.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The parts of a running node that its backup follows.
+pub(crate) struct ArchivedNode {
+    pub(crate) node: NodeHandle<Store>,
+    pub(crate) journal: Journal,
+    pub(crate) cluster_clock: ClusterClock,
+    pub(crate) restore: Restore,
+}
+
 /// Owns the backup tasks, and aborts them when dropped.
 pub(crate) struct Archiver {
     shared: Arc<Shared>,
@@ -40,11 +48,10 @@ impl Archiver {
         host: &H,
         fs: H::Fs,
         settings: BackupConfig,
-        node: NodeHandle<Store>,
-        journal: Journal,
-        (cluster_clock, restore): (ClusterClock, Restore),
+        source: ArchivedNode,
         workers: &Workers,
     ) -> Self {
+        let ArchivedNode { node, journal, cluster_clock, restore } = source;
         let shared = Arc::new(Shared {
             health: Health::new(settings.target.display().to_string()),
             opener: host.target(&settings),

@@ -58,7 +58,7 @@ mod undo_namespace;
 mod upload_cursor;
 mod vanished;
 
-pub(crate) use archiver::Archiver;
+pub(crate) use archiver::{ArchivedNode, Archiver};
 pub(crate) use health::{Health, Report};
 pub(crate) use host::BackupHost;
 #[cfg(all(test, tokio_unstable, feature = "slow-tests"))]

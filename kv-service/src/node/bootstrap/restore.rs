@@ -38,6 +38,7 @@ use super::reason::yielded_message;
 use crate::node::StartError;
 use crate::node::data_dir::{DataDirError, DataDirectory, FlagMarker, SmallFile};
 use crate::node::remedies::RemedyTexts;
+use crate::node::watched;
 #[cfg(feature = "server")]
 pub(crate) use rivals::Voter;
 pub(crate) use rivals::{ClusterView, Lookout, ViewQuery};
@@ -159,11 +160,7 @@ impl Restore {
     }
 
     fn update_admission(&self, change: impl FnOnce(&mut Admission)) {
-        self.0.admission.send_if_modified(|admission| {
-            let before = *admission;
-            change(admission);
-            *admission != before
-        });
+        watched::update(&self.0.admission, change);
     }
 
     fn has_writers(&self) -> bool {

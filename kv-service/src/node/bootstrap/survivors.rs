@@ -82,11 +82,12 @@ pub(super) fn mark_superseded(directory: &DataDirectory<impl Fs>, cluster_id: Cl
     }
 }
 
-/// The current warning, if any, about a recovered learner or a restored node that runs as a separate cluster. Shared between clones.
+/// The current warning, if any, about a recovered learner or a restored node that runs as a separate cluster. Clones
+/// share it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RecoveredLearner(watch::Sender<Option<(String, Instant)>>);
+pub(crate) struct SecondCluster(watch::Sender<Option<(String, Instant)>>);
 
-impl RecoveredLearner {
+impl SecondCluster {
     pub(crate) fn warning(&self) -> Option<String> {
         let (text, at) = self.0.borrow().clone()?;
         (at.elapsed() < REPORT_TIME).then_some(text)
@@ -109,7 +110,7 @@ pub(crate) struct SurvivorSearch {
     pub(crate) election_timeout: Duration,
     pub(crate) files: SideFiles,
     pub(crate) remedies: &'static RemedyTexts,
-    pub(crate) learner: RecoveredLearner,
+    pub(crate) second_cluster: SecondCluster,
 }
 
 type Greetings = JoinSet<(String, Option<Introduction>)>;
@@ -154,7 +155,7 @@ impl SurvivorSearch {
                 self.files.update(SmallFile::Outlived, Some(outlived_clusters.clone())).await;
             }
             if outlived_clusters.contains(&by.cluster_id) {
-                self.learner.set_warning(second_cluster_message(self.remedies, &by));
+                self.second_cluster.set_warning(second_cluster_message(self.remedies, &by));
             } else if leader_seen_at.elapsed() >= QUORUM_TIMEOUT.max(5 * self.election_timeout) {
                 return Superseded::Cluster { old_cluster, by };
             }

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::limits::{APPLY_CHECK_INTERVAL, NO_LEADER_TIMEOUT};
 use crate::node::health::{NetworkFault, StallDetector, stall_timeout};
+use crate::node::watched;
 use crate::service::Service;
 use crate::store::{Activity, Store};
 use crate::tasks::notifier::Notifier;
@@ -64,11 +65,7 @@ impl Health {
     }
 
     pub(crate) fn update(&self, change: impl FnOnce(&mut Condition)) {
-        self.0.send_if_modified(|condition| {
-            let before = *condition;
-            change(condition);
-            *condition != before
-        });
+        watched::update(&self.0, change);
     }
 
     /// Keeps the node's condition up to date. Returns when the node has stopped.

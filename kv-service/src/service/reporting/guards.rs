@@ -31,7 +31,7 @@ impl Service {
                 ProblemKind::Backup,
                 self.parts.backup.as_ref().and_then(|backup| backup.report().problem_or_warning()),
             ),
-            (ProblemKind::RecoveredLearner, self.parts.shared.recovered_learner.warning()),
+            (ProblemKind::RecoveredLearner, self.parts.shared.second_cluster.warning()),
             (ProblemKind::OthersDiverged, self.peer_divergence()),
             (ProblemKind::MemoryFull, self.memory_full_message()),
         ];

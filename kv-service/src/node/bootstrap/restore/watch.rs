@@ -16,7 +16,7 @@ use super::rivals::{Answer, Lookout, Place, Survey, Verdict};
 use crate::node::bootstrap::contacts::GREETING_INTERVAL;
 use crate::node::bootstrap::introduction::Introduction;
 use crate::node::bootstrap::reason::{Origin, Reason, second_restore_message};
-use crate::node::bootstrap::survivors::{POLL_INTERVAL, RecoveredLearner, Superseded};
+use crate::node::bootstrap::survivors::{POLL_INTERVAL, SecondCluster, Superseded};
 use crate::node::bootstrap::{WaitLogger, WaitReasonSender};
 use crate::node::data_dir::{SideFiles, SmallFile};
 use crate::node::remedies::RemedyTexts;
@@ -34,7 +34,7 @@ pub(crate) struct RestoreWatch {
     pub(crate) system_clock: Arc<dyn Fn() -> u64 + Send + Sync>,
     pub(crate) remedies: &'static RemedyTexts,
     pub(crate) wait_reason: WaitReasonSender,
-    pub(crate) second_cluster: RecoveredLearner,
+    pub(crate) second_cluster: SecondCluster,
 }
 
 impl RestoreWatch {
@@ -76,7 +76,11 @@ impl RestoreWatch {
             }
             if let Err(error) = self.record_first_write(&survey, is_following).await {
                 let path = self.files.path(SmallFile::RestoreServed);
-                tracing::error!(%error, "cannot record the restored cluster's first write in {}, so writes wait: check the disk", path.display());
+                tracing::error!(
+                    %error,
+                    "cannot record the restored cluster's first write in {}, so writes wait: check the disk",
+                    path.display()
+                );
                 sleep(POLL_INTERVAL).await;
             }
             self.pause().await;
