@@ -39,17 +39,6 @@ pub fn printable(text: &str) -> Cow<'_, str> {
     replace_special(text, |character| character.escape_debug().to_string())
 }
 
-/// Hides the `USER:PASSWORD` in an address or a URL, as in `https://…@host:2379`.
-#[must_use]
-pub fn without_login(address: &str) -> Cow<'_, str> {
-    let start = address.find("://").map_or(0, |position| position + "://".len());
-    let (scheme, rest) = address.split_at(start);
-    match rest.rsplit_once('@') {
-        Some((login, host)) if login.contains(':') => format!("{scheme}…@{host}").into(),
-        _ => address.into(),
-    }
-}
-
 /// Like [`printable`], and also escapes bytes that are not UTF-8, as in `\xff`.
 #[must_use]
 pub fn printable_bytes(bytes: &[u8]) -> String {

@@ -7,6 +7,7 @@
 #[cfg(feature = "connector")]
 pub mod connector;
 pub mod frame;
+mod login;
 pub mod preamble;
 #[cfg(feature = "tls")]
 pub mod tls;
@@ -21,11 +22,14 @@ pub use transport::{
     open_stream,
 };
 
-#[cfg(feature = "tls")]
 /// What only kv-service and kv-client need. It may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::login::without_login;
+    #[cfg(feature = "tls")]
     pub use crate::tls::expiries::expiries_in;
+    #[cfg(feature = "tls")]
     pub use crate::tls::pem::{is_inline_pem, is_missing_pem, read_pem};
+    #[cfg(feature = "tls")]
     pub use crate::tls::small_file::{read_small_file, shown_path};
 }

@@ -9,8 +9,9 @@ use std::path::{Path, PathBuf};
 use clap::builder::{PathBufValueParser, PossibleValue, TypedValueParser};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Command};
+use raft_net::internal::without_login;
 
-use crate::escape::{printable, without_login};
+use crate::escape::printable;
 
 /// Installs this module's lenient parsers for all path arguments and boolean environment variables, including those of
 /// subcommands. Also keeps the values of environment variables, which may be secrets, out of `--help`.

@@ -101,6 +101,8 @@ fn a_password_in_an_address_or_after_a_name_is_refused_and_not_printed() {
         ("status -e ann:hunter2@127.0.0.1:1", "--user"),
         ("status -e https://ann:hunter2@127.0.0.1:1", "https://…@127.0.0.1:1"),
         ("import --from-etcd http://ann:hunter2@127.0.0.1:1", "--from-user"),
+        ("member add n4 --peer ann:hunter2@127.0.0.1:1 --client 127.0.0.1:2", "cannot contain a login"),
+        ("member add ann:hunter2@127.0.0.1", "cannot contain a login"),
         ("user add ann hunter2", "standard input"),
         ("user passwd ann hunter2", "standard input"),
     ] {

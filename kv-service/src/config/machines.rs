@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use raft_net::connector::socket_addresses;
+use raft_net::internal::without_login;
 
 use super::settings::{DEFAULT_CLIENT, DEFAULT_NAME, DEFAULT_PEER};
 use super::{Address, ConfigError, Settings};
@@ -56,6 +57,7 @@ pub(super) fn parse_host(text: &str) -> Result<String, String> {
         Ok(ip) if !ip.is_unspecified() && (zone.is_empty() || ip.is_ipv6()) => Ok(format!("{ip}{zone}")),
         Err(_) if is_name => Ok(host.to_ascii_lowercase()),
         _ => {
+            let text = without_login(text);
             Err(format!("{text:?} is not a machine (expected an IP address or a host name, without a port)"))
         }
     }

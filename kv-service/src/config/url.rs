@@ -3,8 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
-use kv_client::internal::escape::without_login;
 use raft_net::connector::UNIX_PREFIX;
+use raft_net::internal::without_login;
 
 use crate::node::Address;
 

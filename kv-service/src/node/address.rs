@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use raft_net::connector::UNIX_PREFIX;
+use raft_net::internal::without_login;
 
 /// An address in the form `host:port` or `unix://path`. Addresses are compared as strings.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -14,7 +15,7 @@ pub struct Address(pub(crate) String);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{found:?} is not an address (expected HOST:PORT, as in 127.0.0.1:7101 or [::1]:7101)")]
 pub struct AddressError {
-    /// The invalid text.
+    /// The invalid text, without any password.
     pub found: String,
 }
 
@@ -92,7 +93,7 @@ impl FromStr for Address {
         if text.strip_prefix(UNIX_PREFIX).is_some_and(|path| !path.is_empty()) {
             return Ok(Self(text.to_owned()));
         }
-        let invalid = || AddressError { found: text.to_owned() };
+        let invalid = || AddressError { found: without_login(text).into_owned() };
         let (host, port) = text.rsplit_once(':').ok_or_else(invalid)?;
         let bare_v6 = host.contains(':') && !(host.starts_with('[') && host.ends_with(']'));
         let blank = host.is_empty() || text.contains(char::is_whitespace);

@@ -175,6 +175,9 @@ fn a_secret_in_the_place_of_a_path_is_not_printed() {
         (&["config"], &["KV_CONFIG"]),
         (&["config", "etcd"], &["ETCD_CONFIG_FILE"]),
         (&["config", "etcd", "--listen-client-urls=https://ann:hunter2@127.0.0.1:1"], &[]),
+        (&["config", "etcd", "--initial-cluster=https://ann:hunter2@127.0.0.1:1"], &[]),
+        (&["config", "--join=ann:hunter2@127.0.0.1:1"], &[]),
+        (&["init", "files", "https://ann:hunter2@127.0.0.1"], &[]),
         (&["config", "etcd"], &["ETCD_CERT_FILE", "ETCD_KEY_FILE", "ETCD_TRUSTED_CA_FILE"]),
     ] {
         let mut command = kvd();

@@ -5,6 +5,7 @@ use std::ffi::{OsStr, OsString};
 use std::fmt::Display;
 
 use kv_client::internal::input::arguments::{items, trim};
+use raft_net::internal::without_login;
 
 use super::syntax::Kind;
 use super::table::{self, Flag};
@@ -170,7 +171,7 @@ impl FlagValues {
 
     pub(super) fn invalid(&self, name: &str, expected: impl Display) -> String {
         match self.text(name) {
-            Some(text) => format!("{} is {text:?} (expected {expected})", self.origin(name)),
+            Some(text) => format!("{} is {:?} (expected {expected})", self.origin(name), without_login(text)),
             None => format!("--{name} has no value (expected {expected})"),
         }
     }

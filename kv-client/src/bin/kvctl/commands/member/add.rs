@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::Args;
 use kv_client::internal::escape::{printable, shell_operand, shell_word};
 use kv_client::internal::input::arguments::trim;
@@ -10,10 +10,11 @@ use kv_client::protocol::{
     HelloRefusal, MemberChange, MemberRole, MemberStatus, NodeStatus, WishedMember, WishedRole,
 };
 use kv_client::{Client, NodeError, Problem};
+use raft_net::connector::UNIX_PREFIX;
 
 use super::{Force, Roster, WaitArgs, apply_changes, is_leaving, parse_id, print_outcome, wait};
 use crate::diagnosis::is_denial;
-use crate::exit::Kind;
+use crate::exit::{Kind, Usage};
 use crate::options::Global;
 
 /// How long to wait for a newly started node to respond.
@@ -71,14 +72,21 @@ pub(crate) struct ReplaceArgs {
     patience: WaitArgs,
 }
 
-fn parse_address(text: &str) -> Result<String, !> {
-    Ok(trim(text).to_owned())
+const TAKES_NO_LOGIN: &str = "a member's address cannot contain a login";
+
+fn parse_address(text: &str) -> Result<String, &'static str> {
+    let text = trim(text);
+    if text.contains('@') && !text.starts_with(UNIX_PREFIX) {
+        return Err(TAKES_NO_LOGIN);
+    }
+    Ok(text.to_owned())
 }
 
 /// Combines `host` with the port of `address`.
-fn with_host(address: &str, host: &str) -> String {
+fn with_host(address: &str, host: &str) -> Result<String> {
+    ensure!(!host.contains('@'), Usage(TAKES_NO_LOGIN));
     let (_, port) = address.rsplit_once(':').unwrap_or_default();
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    Ok(if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
 }
 
 /// The reason why a node cannot be added.
@@ -133,8 +141,8 @@ pub(crate) async fn add(client: &Client, global: &Global, args: AddArgs) -> Resu
         _ => WishedRole::Promotable,
     };
     let new_node = NewNode {
-        peer: args.peer.unwrap_or_else(|| with_host(&roster.leader.peer_address, &args.name)),
-        client: args.client.unwrap_or_else(|| with_host(&roster.leader.client_address, &args.name)),
+        peer: args.peer.map_or_else(|| with_host(&roster.leader.peer_address, &args.name), Ok)?,
+        client: args.client.map_or_else(|| with_host(&roster.leader.client_address, &args.name), Ok)?,
         name: args.name,
         id: args.id,
         must_respond: args.voter && !args.force.on,
@@ -178,8 +186,8 @@ fn matches_request(member: &MemberStatus, requested: &WishedMember) -> bool {
 pub(crate) async fn replace(client: &Client, global: &Global, mut args: ReplaceArgs) -> Result<()> {
     let roster = Roster::fetch(client, global).await?;
     if let Some(machine) = args.machine.take() {
-        args.peer = Some(with_host(&roster.leader.peer_address, &machine));
-        args.client = Some(with_host(&roster.leader.client_address, &machine));
+        args.peer = Some(with_host(&roster.leader.peer_address, &machine)?);
+        args.client = Some(with_host(&roster.leader.client_address, &machine)?);
         args.name = Some(machine);
     }
     let limit = args.patience.limit;
