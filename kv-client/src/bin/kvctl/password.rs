@@ -41,8 +41,8 @@ fn read_for_login(user: &str, file: Option<&Path>) -> Result<Secret> {
     }
 }
 
-/// A name may contain a colon, but etcdctl's users also write `NAME:PASSWORD`. So a prompt omits what follows it.
-fn shown_name(user: &str) -> String {
+/// A name may contain a colon, but etcdctl's users also write `NAME:PASSWORD`. So a message omits what follows it.
+pub(crate) fn shown_name(user: &str) -> String {
     user.split_once(':').map_or_else(|| user.to_owned(), |(name, _rest)| format!("{name}:…"))
 }
 

@@ -27,7 +27,10 @@ async fn a_saved_context_reaches_only_its_prefix_and_can_be_saved_again() {
     site.as_root("user passwd pay --save new.context").await.succeeds();
     site.as_root(add).await.fails(1, &["has another password", hint]);
     assert_eq!(site.read("pay.context"), saved);
+    let edited = site.read("new.context") + "# A refused command keeps this line.\n";
+    fs::write(site.path("new.context"), &edited).unwrap();
     site.as_root("user passwd pay --save new.context").await.fails(1, &["unchanged", "name a new file"]);
+    assert_eq!(site.read("new.context"), edited);
     site.as_root("user passwd pay --save pay.context").await.succeeds();
 }
 

@@ -16,6 +16,7 @@ use raft_net::internal::read_pem;
 use crate::exit::Usage;
 use crate::options::{Global, parse_endpoint};
 use crate::output_file::{OutputFile, is_stdout};
+use crate::password::shown_name;
 use crate::{clients, output};
 
 pub(crate) fn is_requested(args: &[OsString]) -> bool {
@@ -70,11 +71,8 @@ pub(crate) fn print_env(global: &Global) -> Result<()> {
     Ok(())
 }
 
-/// Writes a context of `user` for this cluster. An existing file keeps its password.
-///
-/// Invariant (file first): the file is durable before the cluster gets its password. An interrupted command therefore
-/// loses no password, and can be repeated.
-async fn save(client: &Client, global: &Global, user: &str, path: &Path) -> Result<Context> {
+/// Returns a context of `user` for this cluster. An existing file keeps its password.
+async fn prepare(client: &Client, global: &Global, user: &str, path: &Path) -> Result<Context> {
     ensure!(
         global.tls.servers.is_none() && !global.tls.tls_verify_host,
         Usage(
@@ -114,13 +112,18 @@ async fn save(client: &Client, global: &Global, user: &str, path: &Path) -> Resu
         }
         context.password = earlier.password;
     }
+    Ok(context)
+}
+
+/// Invariant (file first): the file is durable before the cluster gets its password. An interrupted command therefore
+/// loses no password, and can be repeated.
+fn save(context: &Context, path: &Path) -> Result<()> {
     let write = || {
         let mut file = OutputFile::create(path)?;
         file.write_all(context.to_toml().as_bytes())?;
         file.finish()
     };
-    write().with_context(|| format!("cannot write {}", path.display()))?;
-    Ok(context)
+    write().with_context(|| format!("cannot write {}", path.display()))
 }
 
 fn is_saved(path: &Path) -> bool {
@@ -147,8 +150,9 @@ pub(super) async fn add_user(client: &Client, global: &Global, name: &str, path:
             set_password()
         );
     }
-    let context = save(client, global, name, path).await?;
+    let context = prepare(client, global, name, path).await?;
     if !exists {
+        save(&context, path)?;
         let add = AccessChange::AddUser { name: name.to_owned(), password: Some(context.password) };
         return Ok(client.change_access(add).await?);
     }
@@ -159,7 +163,7 @@ pub(super) async fn add_user(client: &Client, global: &Global, name: &str, path:
         path.display(),
         set_password()
     );
-    Ok(())
+    save(&context, path)
 }
 
 async fn logs_in(global: &Global, context: &Context) -> Result<bool> {
@@ -186,10 +190,11 @@ pub(super) async fn set_password(client: &Client, global: &Global, name: String,
     let access = client.access().await?;
     ensure!(
         access.users.iter().any(|(known, _)| *known == name),
-        "the user {name:?} does not exist, or you may not change its password"
+        "the user {:?} does not exist, or you may not change its password",
+        shown_name(&name)
     );
     let existed = is_saved(path);
-    let context = save(client, global, &name, path).await?;
+    let context = prepare(client, global, &name, path).await?;
     // Without authentication, any password logs in.
     if existed && access.enabled && logs_in(global, &context).await? {
         bail!(
@@ -197,6 +202,7 @@ pub(super) async fn set_password(client: &Client, global: &Global, name: String,
             path.display()
         );
     }
+    save(&context, path)?;
     super::access::set_password(client, global, name, context.password).await?;
     report(path)
 }
