@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::workload::{ENTRIES, Log, restore};
 use super::{CheckResult, Rule};
 use crate::replica::disk::DiskApplication;
+use crate::replica::encoding::PostcardError;
 
 /// Environment variable that passes the job file's path to the child.
 const JOB_VARIABLE: &str = "KV_CONFORMANCE_JOB";
@@ -67,7 +68,7 @@ fn run_child_job<A: DiskApplication>(
     open: &dyn Fn(&Path) -> Result<A, ApplyError>,
     job_file: &Path,
 ) -> Result<CheckResult, ApplyError> {
-    let job: Job = postcard::from_bytes(&fs::read(job_file)?)?;
+    let job: Job = postcard::from_bytes(&fs::read(job_file)?).map_err(PostcardError::from)?;
     if let Some(result) = job.earlier_results.get(RESULTS.with_borrow(Vec::len)) {
         return Ok(result.clone());
     }
