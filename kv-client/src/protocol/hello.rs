@@ -103,7 +103,7 @@ pub enum ServerHello {
 pub struct Welcome {
     /// The protocol version for this connection.
     pub protocol: u16,
-    /// The id of the node's cluster, or `None` if the node belongs to no cluster yet.
+    /// The id of the node's cluster, or `None` if the node belongs to no cluster yet, or is a restore that waits for another.
     pub cluster_id: Option<u128>,
     /// The id of the node, shown as 16 hex digits.
     pub node_id: u64,

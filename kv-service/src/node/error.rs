@@ -111,7 +111,7 @@ pub enum StartError {
     /// The data directory belongs to another cluster.
     #[error(
         "data directory {}: belongs to cluster {found}, but {peer} at {address}, listed in --join, belongs to cluster \
-         {expected}: correct --dir or --join. After kvd recover, {REJOIN_AFTER_RECOVERY}",
+         {expected}: correct --dir or --join. After a restore or kvd recover, {REJOIN_AFTER_RECOVERY}",
         dir.display()
     )]
     OtherCluster {

@@ -276,7 +276,9 @@ async fn admit(
     {
         return Err(HelloRefusal::Credentials { name, reason: "the token has expired".to_owned() });
     }
-    let cluster_id = service.cluster_id().map(|cluster_id| cluster_id.0);
+    // A client stays with the first cluster that it hears of, which must not be a restore that waits for another cluster.
+    let cluster_id = service.cluster_id().filter(|_| service.rival_message().is_none());
+    let cluster_id = cluster_id.map(|cluster_id| cluster_id.0);
     let caller = service::Caller { user, forwards: hello.forward, ..service::Caller::default() };
     Ok((Welcome { protocol, cluster_id, node_id: local.node_id.get(), name }, caller))
 }

@@ -117,6 +117,12 @@ impl Access {
         self.secret = Some(secret);
     }
 
+    /// Whether a change since `earlier` has raised nothing but the count of changes, as a repeated grant does.
+    pub(super) fn only_repeats(&self, earlier: &Self) -> bool {
+        self.revision > earlier.revision
+            && *earlier == Self { revision: earlier.revision, changed_at: earlier.changed_at, ..self.clone() }
+    }
+
     /// Returns what a user may do.
     ///
     /// # Errors

@@ -82,6 +82,9 @@ impl Store {
         let entry = Entry::parse(payload).ok()?;
         let mut state = self.state.clone();
         let reply = state.apply_command(EntryId::new(term, state.applied.next()), &Ok(entry)).ok()?;
+        if state.access.only_repeats(&self.state.access) {
+            state.set_access(Access::clone(&self.state.access));
+        }
         (state.hash() == self.state.hash()).then_some(reply)
     }
 

@@ -4,6 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use kv_client::{Client, Options};
+
 use crate::cluster::{Cluster, Node, eventually, free_addresses, kvd};
 use crate::operator::CommandOutput;
 use crate::split_brain::start_three_nodes;
@@ -135,6 +137,24 @@ async fn a_restore_that_has_changed_nothing_gives_way_to_the_old_quorum() {
 }
 
 #[tokio::test]
+async fn a_repeated_grant_does_not_decide_a_restore_but_a_new_one_does() {
+    let (mut cluster, file, _) = cluster_with_backup().await;
+    let allow = |key| ["role", "allow", "app", "read", key];
+    cluster.kvctl(&["role", "add", "app"]).await.succeeds();
+    cluster.kvctl(&allow("key")).await.succeeds();
+    save(&cluster, &file, &[]).await.succeeds();
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    restore(&mut cluster.nodes[0], &file, &[]);
+    cluster.nodes[0].start();
+    assert_eq!(value(&cluster.nodes[0]).await, b"new");
+    let marker = cluster.nodes[0].dir.join("restore-served");
+    cluster.kvctl(&allow("key")).await.succeeds();
+    assert!(!marker.exists());
+    cluster.kvctl(&allow("other")).await.succeeds();
+    assert!(marker.exists());
+}
+
+#[tokio::test]
 async fn of_two_written_restores_the_earlier_one_waits_although_it_was_prepared_later() {
     let (mut cluster, file, _) = cluster_with_backup().await;
     cluster.nodes.iter_mut().for_each(Node::wipe);
@@ -154,6 +174,12 @@ async fn of_two_written_restores_the_earlier_one_waits_although_it_was_prepared_
     let impatient = cluster.nodes[0].direct_client().with_deadline(Duration::from_millis(500));
     assert!(impatient.put("key", "").await.is_err() && impatient.renew_lease(7).await.is_err());
     assert_eq!(cluster.nodes[1].direct_client().put("key", "").await.unwrap().revision, revisions[1] + 1);
+
+    // A client that meets the waiting node first still uses the cluster that serves.
+    let client =
+        Client::new(cluster.nodes[..2].iter().map(|node| node.client.clone()), Options::default()).unwrap();
+    client.status(&cluster.nodes[0].client).await.unwrap();
+    assert_eq!(client.put("key", "").await.unwrap().revision, revisions[1] + 2);
 }
 
 #[tokio::test]
