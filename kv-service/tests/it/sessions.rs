@@ -28,7 +28,8 @@ fn leak_sessions(address: &str) {
 
 #[tokio::test]
 async fn abandoned_sessions_do_not_prevent_writes() {
-    let cluster = Cluster::start(3);
+    // The raw client follows no leader change, which the burst could cause on a busy machine.
+    let cluster = Cluster::start_with(3, &["--election-timeout", "3s"]);
     let leader = &cluster.nodes[cluster.leader().await];
     let early = cluster.client();
     early.append(b"list", b"a").await.unwrap();

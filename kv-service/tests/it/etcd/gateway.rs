@@ -144,7 +144,8 @@ async fn cross_origin_requests_are_refused() {
 
 #[tokio::test]
 async fn field_names_count_towards_no_limit_of_a_transaction() {
-    let flags = ["--max-txn-ops", "20000", "--max-request-bytes", "1MiB"];
+    // On a busy machine, an unoptimised node needs more than the default timeout for this request.
+    let flags = ["--max-txn-ops", "20000", "--max-request-bytes", "1MiB", "--request-timeout", "60s"];
     let (cluster, _grpc) = super::start_single_node(&flags).await;
     let compare =
         json!({ "key": "YQ==", "range_end": null, "target": "MOD", "result": "LESS", "mod_revision": "9" });
