@@ -313,8 +313,9 @@ async fn a_call_timeout_ends_the_wait_for_a_slow_digest() {
     let site = TestSite::new(3);
     let replicas = join_all((0..3).map(|at| start(&site, at, Sum::default(), |_| {}))).await;
     replicas[0].execute(&1).await.unwrap();
-    // A replica that starts late gets a snapshot, which replaces the state that it started with.
-    let blocker = replicas[2].read(Consistency::Linearizable, |state| Arc::clone(&state.digest_blocker));
+    // Only the caller's own digest is always needed: another member may decline, for example during a snapshot. The
+    // blocker is read from the running state, because a snapshot replaces the state of a replica that starts late.
+    let blocker = replicas[0].read(Consistency::Linearizable, |state| Arc::clone(&state.digest_blocker));
     let blocking = Arc::new(());
     *blocker.await.unwrap().lock().unwrap() = Arc::downgrade(&blocking);
     replicas[0].execute(&1).await.unwrap();
