@@ -148,7 +148,7 @@ impl Operator<'_> {
     /// Starts clones of members on the spare machines, and then restarts the originals.
     pub(super) fn start_clones(&mut self) -> SimResult {
         self.count("copies");
-        let spares: Vec<_> = (0..NODES).filter(|machine| !self.members.contains(machine)).collect();
+        let spares = self.spares();
         let first = self.world.dice.place(self.members.len());
         let originals: Vec<_> = self.members.iter().copied().cycle().skip(first).take(spares.len()).collect();
         let settings: Vec<_> = spares.iter().map(|spare| self.world.nodes[*spare].config.clone()).collect();

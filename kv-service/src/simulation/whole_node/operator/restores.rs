@@ -170,10 +170,8 @@ impl Operator<'_> {
 
     fn start_and_write(&mut self, machine: usize) -> SimResult {
         // A removed member may still run, and the restore would rightly wait for it.
-        for other in 0..self.world.nodes.len() {
-            if !self.members.contains(&other) {
-                self.stop(other);
-            }
+        for spare in self.spares() {
+            self.stop(spare);
         }
         self.start(machine);
         self.run_until("the restored node takes a write", |this| this.put_to_any_side(machine))

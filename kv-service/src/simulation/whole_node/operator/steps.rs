@@ -66,8 +66,13 @@ impl Operator<'_> {
     }
 
     pub(super) fn spare(&mut self) -> usize {
-        let spares: Vec<_> = (0..NODES).filter(|machine| !self.members.contains(machine)).collect();
+        let spares = self.spares();
         self.world.dice.pick(&spares)
+    }
+
+    /// The machines that are not members. One that was removed may still run.
+    pub(super) fn spares(&self) -> Vec<usize> {
+        (0..NODES).filter(|machine| !self.members.contains(machine)).collect()
     }
 
     pub(super) fn url_of(&self, machine: usize) -> Vec<String> {
