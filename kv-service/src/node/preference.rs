@@ -38,6 +38,7 @@ pub(crate) type LeadResponse = Result<Vec<NodeId>, Obstacle>;
 pub(crate) enum Obstacle {
     #[error("no leader responds")]
     NoLeader,
+    /// No supported release sends this. It keeps the later variants at their numbers.
     #[error("the leader's release does not support the setting")]
     OldLeader,
     #[error("the leader is preferred too")]
@@ -190,8 +191,7 @@ impl<M: StateMachine> Preference<'_, M> {
         if response.verdict == Verdict::Unknown {
             return None;
         }
-        // Releases up to 0.1.7 refuse the request without a tail.
-        Some(postcard::from_bytes(&response.message.tail).unwrap_or(Err(Obstacle::OldLeader)))
+        postcard::from_bytes(&response.message.tail).ok()
     }
 }
 

@@ -180,7 +180,12 @@ impl<M: StateMachine> Replica<M> {
     /// Rejects the replica at `address` if its application version is older than the cluster's.
     async fn check_version(&self, address: &str, members: &Configuration) -> Result<(), MemberError> {
         let response = self.call_new_replica(address, Request::Version.encode(Bytes::new())).await?;
-        let refusal = SupportedVersions::from_response(&response.head).too_old_for(members);
+        let refusal = match Advertised::decode(&response.head) {
+            Some(advertised) => advertised.now.too_old_for(members),
+            // Every binary supports version 1.
+            None => (application_version(members) > Some(1))
+                .then(|| "the replica does not report its application version".to_owned()),
+        };
         refusal.map_or(Ok(()), |reason| Err(MemberError::Refused(format!("at {address}, {reason}"))))
     }
 

@@ -15,7 +15,7 @@ use crate::node::calls::{CallResponse, Message, Verdict};
 use crate::node::preference::LeadRequest;
 use crate::node::proposals::Attempt;
 
-/// The tail of a [`Request::Digest`] on which an upgrade depends. Releases before 0.1.8 neither send nor read it.
+/// The tail of a [`Request::Digest`] on which an upgrade depends.
 pub(super) const UPGRADE_MARK: &[u8] = &[1];
 
 /// The head of a request. The order of the variants is part of the protocol.
@@ -31,8 +31,7 @@ pub(super) enum Request {
     Digest(DigestRequest),
     /// Announces the result of a comparison round.
     Compared(Option<Difference>),
-    /// Announces the digest that a majority returned. Earlier releases respond to this and all later variants with
-    /// `Retry`.
+    /// Announces the digest that a majority returned.
     Agreed(DigestRequest, Fingerprint),
     /// The request and response tails each hold a `schemas::ByVersion`. Also served before the replica is a member.
     Shapes(NodeId),
@@ -41,13 +40,13 @@ pub(super) enum Request {
     /// Like `ChangeMembers`, but adds the new member as a learner.
     ChangeLearner(Change),
     /// Asks the leader to record a member's new address. A follower passes it on. The response says nothing about the
-    /// outcome. Releases before 0.1.8 respond with `Retry`.
+    /// outcome.
     Moved(NodeId, String),
     /// A preferred member asks for leadership.
     Lead(LeadRequest),
-    /// The response head is a `standing::Fitness`. Releases before 0.1.10 respond with `Retry`.
+    /// The response head is a `standing::Fitness`.
     Fitness,
-    /// The response head is a `ClusterView`. Also served to other clusters. Releases before 0.1.11 respond with `Retry`.
+    /// The response head is a `ClusterView`. Also served to other clusters. Release 0.1.10 responds with `Retry`.
     Cluster,
 }
 

@@ -289,8 +289,8 @@ impl Schemas {
         self.is_uniform.store(state.differing.is_empty(), Ordering::Relaxed);
     }
 
-    /// Exchanges shapes with a member, and returns its id if it responds. A member on an earlier release responds
-    /// without shapes, in which case the shapes already recorded for it are kept.
+    /// Exchanges shapes with a member, and returns its id if it responds. If the response has no
+    /// shapes, those already recorded for it are kept.
     async fn exchange(self: Arc<Self>, forwarder: Forwarder, id: NodeId) -> Option<NodeId> {
         let members = forwarder.observed.borrow().configuration.clone();
         let offer = self.offer(members.as_deref());

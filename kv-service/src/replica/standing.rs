@@ -21,7 +21,6 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::Replica;
 use super::protocol::Request;
-use crate::node::calls::Verdict;
 use crate::node::calls::forward::Forwarder;
 use crate::node::watched;
 
@@ -154,11 +153,7 @@ impl Standing {
 async fn fitness_of(id: NodeId, forwarder: &Forwarder) -> Option<Fitness> {
     let response =
         Request::Fitness.send(Bytes::new(), forwarder.clone(), id, forwarder.election_timeout).await?;
-    match response.verdict {
-        // Releases before 0.1.10 do not know the request, and never hand leadership back.
-        Verdict::Retry => Some(Fitness::Fit),
-        _ => postcard::from_bytes(&response.message.head).ok(),
-    }
+    postcard::from_bytes(&response.message.head).ok()
 }
 
 impl<M: StateMachine> Replica<M> {

@@ -84,11 +84,6 @@ pub(super) fn committed_configuration(observation: &Observation) -> Option<&Conf
 }
 
 impl SupportedVersions {
-    /// Parses a version response. Earlier releases of this crate send an empty head, which means version 1.
-    pub(super) fn from_response(head: &[u8]) -> Self {
-        postcard::from_bytes(head).unwrap_or(Self { newest: 1, allowed: 1 })
-    }
-
     pub(super) fn version_in(self, members: &Configuration) -> u32 {
         application_version(members).unwrap_or(self.newest)
     }
@@ -105,18 +100,16 @@ impl SupportedVersions {
 }
 
 /// The response to [`Request::Version`]. Field order is part of the protocol.
-#[derive(Clone, Copy, Serialize)]
+#[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Advertised {
-    now: SupportedVersions,
-    /// The version that the replica will allow if its startup checks pass. Releases before 0.1.8 omit this field.
+    pub(super) now: SupportedVersions,
+    /// The version that the replica will allow if its startup checks pass.
     expected: u32,
 }
 
 impl Advertised {
-    fn decode(head: &[u8]) -> Self {
-        let now = SupportedVersions::from_response(head);
-        let (_, expected) = postcard::from_bytes(head).unwrap_or((now, now.allowed));
-        Self { now, expected }
+    pub(super) fn decode(head: &[u8]) -> Option<Self> {
+        postcard::from_bytes(head).ok()
     }
 }
 
@@ -256,7 +249,7 @@ impl<M: StateMachine> Versions<M> {
             } else {
                 let response =
                     Request::Version.send(Default::default(), self.forwarder.clone(), member.id, limit);
-                response.await.map(|response| Advertised::decode(&response.message.head))
+                response.await.and_then(|response| Advertised::decode(&response.message.head))
             };
             let Some(Advertised { now, expected }) = response else {
                 if !self.forwarder.calls.peers().is_connected(member.id) {
@@ -491,15 +484,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_version_response_is_wire_compatible_with_earlier_releases() {
+    fn the_encoding_of_the_version_response_is_stable() {
         let now = SupportedVersions { newest: 3, allowed: 1 };
         let head = postcard::to_vec(&Advertised { now, expected: 2 }).unwrap();
-        assert_eq!(postcard::from_bytes(&head), Ok((3_u32, 1_u32)));
-        let fields = |head: &[u8]| {
-            let Advertised { now, expected } = Advertised::decode(head);
-            [now.newest, now.allowed, expected]
-        };
-        assert_eq!([fields(&head), fields(&[3, 2]), fields(&[])], [[3, 1, 2], [3, 2, 2], [1, 1, 1]]);
+        assert_eq!(head, [3, 1, 2]);
+        let Advertised { now, expected } = Advertised::decode(&head).unwrap();
+        assert_eq!([now.newest, now.allowed, expected], [3, 1, 2]);
     }
 
     #[test]

@@ -188,7 +188,7 @@ fn require_reserved_id(local: &Introduction, responses: &Responses) -> Decision 
 fn await_reservation(responses: &Responses, address: &str) -> Decision {
     let error = match responses.contacts.get(address) {
         Some(Contact::Unreachable { error, .. }) => error.clone(),
-        Some(Contact::Responded { .. }) => "it has no leader, or runs an older release".to_owned(),
+        Some(Contact::Responded { .. }) => "it has no leader".to_owned(),
         Some(Contact::Dialing) | None => {
             return Decision::Wait(Reason::Dialing { address: address.to_owned() });
         }

@@ -18,11 +18,11 @@ pub(in crate::replica) struct DigestResponse {
     pub(super) fingerprint: Option<Fingerprint>,
     pub(super) took: Duration,
     /// Whether the member has passed its replay check, which verifies at startup that replaying the log reproduces the
-    /// last agreed digest, and is not outvoted. Releases before 0.1.5 omit this field.
+    /// last agreed digest, and is not outvoted.
     pub(super) is_trusted: bool,
 }
 
-/// New fields are last, because earlier releases neither write nor read them.
+/// The order of the fields is part of the protocol.
 impl Serialize for DigestResponse {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let digest = self.fingerprint.map(|fingerprint| fingerprint.digest);
@@ -33,9 +33,8 @@ impl Serialize for DigestResponse {
 
 impl DigestResponse {
     pub(super) fn decode(head: &[u8]) -> Option<Self> {
-        let ((applied, digest, took), rest) = postcard::take_from_bytes::<(_, Option<u64>, _)>(head).ok()?;
-        let (byte_order, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
-        let is_trusted = postcard::from_bytes(rest).unwrap_or(false);
+        let (applied, digest, took, byte_order, is_trusted) =
+            postcard::from_bytes::<(_, Option<u64>, _, _, _)>(head).ok()?;
         Some(Self {
             applied,
             fingerprint: digest.map(|digest| Fingerprint { digest, byte_order }),
@@ -146,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn response_is_wire_compatible_with_earlier_releases() {
+    fn the_encoding_of_a_response_is_stable() {
         let fingerprint =
             Fingerprint::compute(Box::new(|| Fingerprint::default_digest(&b"19".to_vec()))).unwrap();
         let response = DigestResponse {
@@ -155,17 +154,9 @@ mod tests {
             took: Duration::ZERO,
             is_trusted: true,
         };
-        let old_fields = (LogIndex(7), Some(fingerprint.digest), Duration::ZERO);
+        let fields = (LogIndex(7), Some(fingerprint.digest), Duration::ZERO, fingerprint.byte_order, true);
         let bytes = postcard::to_vec(&response).unwrap();
-        assert_eq!(
-            (postcard::from_bytes(&bytes), DigestResponse::decode(&bytes)),
-            (Ok(old_fields), Some(response))
-        );
-        let earlier = DigestResponse::decode(&postcard::to_vec(&old_fields).unwrap()).unwrap();
-        assert_eq!(earlier.fingerprint, Some(Fingerprint { byte_order: None, ..fingerprint }));
-        let with_order = (old_fields, fingerprint.byte_order);
-        assert_eq!(postcard::from_bytes(&bytes), Ok(with_order));
-        let earlier = DigestResponse::decode(&postcard::to_vec(&with_order).unwrap());
-        assert_eq!(earlier, Some(DigestResponse { is_trusted: false, ..response }));
+        assert_eq!(postcard::from_bytes_exact(&bytes), Ok(fields));
+        assert_eq!(DigestResponse::decode(&bytes), Some(response));
     }
 }
