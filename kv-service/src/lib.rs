@@ -31,12 +31,16 @@ pub mod daemon;
 #[cfg(feature = "server")]
 pub mod fuzz;
 #[cfg(feature = "server")]
+mod layout;
+#[cfg(feature = "server")]
 mod limits;
 #[cfg(feature = "server")]
 mod membership;
 #[cfg(feature = "server")]
 mod memory;
 mod node;
+#[cfg(feature = "server")]
+mod remedies;
 pub mod replica;
 #[cfg(feature = "server")]
 mod rollback;

@@ -12,8 +12,8 @@ use raft_core::state_machine::StateMachine;
 
 use super::{Backup, BackupError, etcd};
 use crate::backup::format::{self, Contents};
+use crate::layout::{self, MEMBER};
 use crate::memory::Allowance;
-use crate::node::layout::{self, MEMBER};
 use crate::store::bcrypt;
 
 /// Only the owner can read the file, because it contains the values of the store.

@@ -21,9 +21,9 @@ use raft_log::{Inspection, OpenError};
 use raft_snapshot::FileError;
 
 use super::{Backup, BackupError};
+use crate::layout::Contents;
 use crate::memory::Allowance;
 use crate::node::data_dir::{LOCK, LOG, SNAPSHOTS, lock_shared, recorded_formats};
-use crate::node::layout::Contents;
 use crate::store::Store;
 
 /// A log's last entry, and the membership as of that entry.

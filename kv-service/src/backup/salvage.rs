@@ -23,10 +23,10 @@ use super::data_dir::{ACCESS_HINT, corrupt, lock, newest_snapshot, stored_bytes,
 use super::restore::{OLD_CLUSTER_WARNING, create, reserve_memory, write};
 use super::{BackupError, NewNode, RestoreOptions};
 use crate::INITIAL_CLUSTER_VERSION;
+use crate::layout::{self, Contents};
 use crate::membership::first_revision::clock_behind_warning;
 use crate::memory::Allowance;
 use crate::node::data_dir::{LOG, SNAPSHOTS, SideFiles, SmallFile, recorded_formats};
-use crate::node::layout::{self, Contents};
 use crate::store::wall_clock::system_ms;
 use crate::store::{Access, Entry, MIN_BUMP, Store, VERSION_5, revision_clock};
 

@@ -30,7 +30,7 @@ use crate::config::{
 };
 use crate::daemon::{self, CertificateFindings};
 use crate::node::data_dir::DataDirError;
-use crate::node::remedies::RemedyTexts;
+use crate::remedies;
 use crate::tools::inspect::{self, InspectError};
 use crate::tools::recover::{Outlook, Prospect, Survivor};
 
@@ -62,7 +62,7 @@ pub fn kvd_main() -> ExitCode {
         Err(error) => error.exit(),
     };
     execute(&command, &sources).unwrap_or_else(|error| {
-        let remedies = command.node().map_or(RemedyTexts::KVD, NodeArgs::remedy_texts);
+        let remedies = command.node().map_or(remedies::KVD, NodeArgs::remedy_texts);
         print_error(&daemon::explain(&*error, remedies, command.intact_input()));
         match error.downcast_ref() {
             Some(

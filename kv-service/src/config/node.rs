@@ -16,11 +16,11 @@ use raft_log::LogOptions;
 
 use super::metadata::DEFAULT_BACKUP_RETENTION;
 use super::{Address, ConfigError, RequestLimits, Settings, Url};
+use crate::layout;
 use crate::limits::top::DEFAULT_SLOW_REQUEST_TIME;
 use crate::limits::watches::{DEFAULT_PROGRESS_INTERVAL, MIN_PROGRESS_INTERVAL};
 use crate::limits::{DEFAULT_CALLS_PER_CONNECTION, DEFAULT_HISTORY_BYTES, affordable_workers};
 use crate::memory::{Limit, needed_limit};
-use crate::node::layout;
 use crate::node::network::Encryption;
 use crate::store::{Footprint, bcrypt};
 use crate::tasks::deletions::{UNDO_RETENTION, WATCH_RETENTION};

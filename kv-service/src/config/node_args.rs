@@ -12,6 +12,7 @@ use super::sources::Sources;
 use super::time::{self, Time};
 use super::{Config, ConfigError, RestoreArgs, Settings, effective, etcd, memory};
 use crate::node::remedies::RemedyTexts;
+use crate::remedies;
 
 #[derive(Debug, Args)]
 pub(crate) struct NodeArgs {
@@ -139,7 +140,7 @@ impl NodeArgs {
 
     /// Selects kvd or etcd command names for the advice in error messages.
     pub(crate) const fn remedy_texts(&self) -> &'static RemedyTexts {
-        if self.settings.etcd_membership { RemedyTexts::ETCD } else { RemedyTexts::KVD }
+        if self.settings.etcd_membership { remedies::ETCD } else { remedies::KVD }
     }
 
     pub(crate) fn warnings(&self, sources: &Sources) -> Vec<String> {

@@ -6,11 +6,11 @@ use std::path::Path;
 use raft_core::error::Halt;
 use tokio::task::JoinError;
 
+use super::StartError;
 use super::recovery::RecoverError;
 use crate::backup::{BackupError, salvage};
-use crate::node::StartError;
+use crate::layout::Contents;
 use crate::node::data_dir::DataDirError;
-use crate::node::layout::Contents;
 use crate::node::remedies::RemedyTexts;
 
 /// The reason why a node failed to start or stopped unexpectedly.
@@ -79,15 +79,25 @@ fn with_remedies(error: &(dyn Error + 'static), remedies: &'static RemedyTexts) 
     if let Some(RunError::Start(start)) = error.downcast_ref()
         && let StartError::DataDir(dir_error) = &**start
     {
-        return format!("cannot start: {}", dir_error.explain(remedies));
+        return format!("cannot start: {}", explain_directory(dir_error, remedies));
     }
     if let Some(RecoverError::DataDir(dir_error)) = error.downcast_ref() {
-        return dir_error.explain(remedies);
+        return explain_directory(dir_error, remedies);
     }
     if let Some(BackupError::DataDir(dir_error)) = error.downcast_ref() {
-        return dir_error.explain(remedies);
+        return explain_directory(dir_error, remedies);
     }
     error.to_string()
+}
+
+fn explain_directory(error: &DataDirError, remedies: &RemedyTexts) -> String {
+    let text = error.explain(remedies);
+    match error {
+        DataDirError::Io { .. } | DataDirError::InUse { .. } => {
+            format!("{text} (--dir sets the data directory)")
+        }
+        _ => text,
+    }
 }
 
 impl From<StartError> for RunError {

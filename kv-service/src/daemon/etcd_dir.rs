@@ -13,7 +13,7 @@ use super::probes::ProbeResponder;
 use super::{CertificateFindings, Ports, StartError, certificates};
 use crate::config::Config;
 use crate::config::listen::ListenPlan;
-use crate::node::layout::{self, Contents};
+use crate::layout::{self, Contents};
 use crate::server::startup;
 use crate::takeover;
 use crate::takeover::preflight::{Preflight, PreflightError};

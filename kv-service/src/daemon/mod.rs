@@ -27,6 +27,7 @@ pub(crate) mod recovery;
 mod rivals;
 mod self_signed;
 mod signals;
+mod start_error;
 mod threads;
 
 use std::future::Future;
@@ -41,12 +42,12 @@ use raft_net::connector::Listener;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-pub use crate::node::StartError;
 pub use crate::node::data_dir::DataDirError;
 pub(crate) use certificates::CertificateFindings;
 pub use error::RunError;
 pub(crate) use error::explain;
 pub(crate) use etcd_dir::{check_takeover, preflight};
+pub use start_error::StartError;
 
 use crate::backup::continuous::{ArchivedNode, Archiver, BackupHost};
 use crate::config::{BackupConfig, Config, PolicyConfig, Settings, memory};

@@ -9,16 +9,22 @@ use raft_core::types::NodeId;
 use raft_log::LogOptions;
 use raft_net::connector::{Connector, Listener};
 use raft_net::{Local, answer_greetings};
+use tokio::time::Instant;
 
 use super::claim::claim;
 use super::restored::{self, Seed};
 use crate::config::MembershipConfig;
 use crate::node::StartError;
 use crate::node::bootstrap::{
-    Contacts, Decision, Directory, Facts, Introduction, Origin, WaitLogger, WaitReasonSender, decide,
+    Contacts, Decision, Directory, Facts, Introduction, Reason, WaitLogger, WaitReasonSender, decide,
 };
 use crate::node::data_dir::{DataDirectory, Peers, error_sinks};
+use crate::remedies;
 use crate::store::wall_clock::SystemClock;
+
+/// Grace period before reporting an unresponsive peer during a takeover (the in-place migration from etcd). Members
+/// drop connections while they finish converting etcd's data and load the store.
+const TAKEOVER_GRACE: Duration = Duration::from_secs(15);
 
 pub(crate) struct StartingNode<'a, F: Fs> {
     pub(crate) directory: &'a DataDirectory<F>,
@@ -84,12 +90,17 @@ impl<F: Fs> StartingNode<'_, F> {
         let remedies = self.profile.remedies();
         let introduction = &Introduction::from_local(local);
         let dir = self.directory.path();
-        let origin = match directory {
-            Directory::Restored { .. } if introduction.has_takeover_token() => Origin::Takeover,
-            Directory::Restored { .. } => Origin::Restore,
-            _ => Origin::Flags,
+        let is_restored = matches!(directory, Directory::Restored { .. });
+        let is_takeover = is_restored && introduction.has_takeover_token();
+        let advice = if is_takeover {
+            remedies::during_takeover(remedies)
+        } else if is_restored {
+            remedies::after_restore(remedies)
+        } else {
+            *remedies
         };
-        let mut wait_logger = WaitLogger::new(self.wait_reason, remedies, origin);
+        let mut wait_logger = WaitLogger::new(self.wait_reason, &advice);
+        let began = Instant::now();
         let decided = async {
             loop {
                 match decide(Facts {
@@ -99,6 +110,11 @@ impl<F: Fs> StartingNode<'_, F> {
                     responses: &contacts.responses,
                     waited: Duration::ZERO,
                 }) {
+                    Decision::Wait(Reason::Unreachable { address, .. })
+                        if is_takeover && began.elapsed() < TAKEOVER_GRACE =>
+                    {
+                        wait_logger.log(Reason::Dialing { address });
+                    }
                     Decision::Wait(reason) => wait_logger.log(reason),
                     Decision::Refuse(objection) => return Err(objection.into_error(dir, remedies)),
                     decision => return Ok(decision),

@@ -6,6 +6,7 @@ use super::roster::{Applicant, Port};
 use crate::config::MembershipConfig;
 use crate::node::bootstrap::{Rules, Statement};
 use crate::node::remedies::RemedyTexts;
+use crate::remedies;
 use crate::{CLUSTER_VERSION, INITIAL_CLUSTER_VERSION};
 
 /// etcd's default for `--initial-cluster-token`.
@@ -29,16 +30,17 @@ impl MembershipConfig {
 
     pub(crate) const fn rules(&self) -> Rules {
         if self.follows_etcd_rules {
-            Rules::ETCD
+            Rules::added_first(CLUSTER_VERSION)
         } else if self.has_machines {
-            Rules::MACHINES
+            // With `--machines`, a node is named after its address, which can change.
+            Rules::unique_name(CLUSTER_VERSION)
         } else {
-            Rules::KVD
+            Rules::fixed_name(CLUSTER_VERSION)
         }
     }
 
     pub(crate) const fn remedies(&self) -> &'static RemedyTexts {
-        if self.follows_etcd_rules { RemedyTexts::ETCD } else { RemedyTexts::KVD }
+        if self.follows_etcd_rules { remedies::ETCD } else { remedies::KVD }
     }
 
     /// Adds the cluster token to this node's handshake.

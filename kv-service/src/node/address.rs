@@ -48,7 +48,6 @@ impl Address {
     }
 
     /// Replaces a wildcard host with the loopback address, which is what dialling a wildcard actually reaches.
-    #[cfg(feature = "server")]
     pub(crate) fn reachable(&self) -> Self {
         match self.0.parse::<SocketAddr>() {
             Ok(SocketAddr::V4(socket)) if socket.ip().is_unspecified() => {

@@ -2,7 +2,7 @@
 //! run.
 //!
 //! Nodes learn about each other through *greetings*, handshakes on the peer port that work without membership. The
-//! *listed* nodes are those in `--join` or `--initial-cluster`.
+//! *listed* nodes are those that it was given as the initial members.
 //!
 //! [`decision`] contains all the rules and does no I/O. [`contacts`] collects its input from the other nodes, and
 //! [`reason`] turns its results into messages. The decision is carried out by [`join_cluster`] for a new node and by
@@ -38,19 +38,13 @@ pub(crate) use decision::{Decision, Directory, Facts, LONE_FOUNDER_WAIT, decide}
 pub(crate) use etcd_peer::etcd_cluster_id;
 pub(crate) use introduction::{Introduction, Statement};
 pub(crate) use member::{precheck, resume};
-pub(crate) use reason::{Origin, Reason};
-#[cfg(feature = "server")]
-pub(crate) use restore::Voter;
-pub(crate) use restore::{ClusterView, Lookout, Restore, RestoreWatch, ViewQuery, check_refusal};
+pub(crate) use reason::Reason;
+pub(crate) use restore::{ClusterView, Lookout, Restore, RestoreWatch, ViewQuery, Voter, check_refusal};
 pub(crate) use rules::Rules;
 pub(crate) use survivors::{SecondCluster, Superseded, SurvivorSearch};
 
 /// How often a waiting node repeats the reason in its log.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Grace period before reporting an unresponsive peer during a takeover (the in-place migration from etcd). Members
-/// drop connections while they finish converting etcd's data and load the store.
-const TAKEOVER_GRACE: Duration = Duration::from_secs(15);
 
 /// Publishes why this node is not serving requests, for display in its status. `None` while it is serving.
 pub(crate) type WaitReasonSender = watch::Sender<Option<String>>;
@@ -72,8 +66,9 @@ pub(crate) struct Newcomer {
 /// Looks for the backup of an earlier cluster in the node's backup target.
 #[async_trait]
 pub(crate) trait BackupSearch: Send {
-    /// Returns a reason to wait within a few seconds, or `None` once the target has answered that it holds no such backup.
-    async fn obstacle(&mut self) -> Option<Reason>;
+    /// Explains within a few seconds why the node must wait, or returns `None` once the target has answered that it holds
+    /// no such backup.
+    async fn obstacle(&mut self) -> Option<String>;
 }
 
 /// Contacts the listed nodes, and creates a cluster if the decision says so. Returns when this node has created a
@@ -97,7 +92,7 @@ pub(crate) async fn join_cluster<M: StateMachine>(
     let began = Instant::now();
     let mut contacts = Contacts::new(&connector, &local, introduction.others().cloned().collect());
     let mut observed = node.observe();
-    let mut wait_logger = WaitLogger::new(wait_reason, remedies, Origin::Flags);
+    let mut wait_logger = WaitLogger::new(wait_reason, remedies);
     let mut first_caller = None;
     loop {
         // Remember the first peer that dialled this address expecting another node. If that peer stops dialling, its
@@ -118,7 +113,7 @@ pub(crate) async fn join_cluster<M: StateMachine>(
                 // The search takes time, so the node decides again afterwards.
                 Some(search) => match search.obstacle().await {
                     None => earlier_backup = None,
-                    Some(reason) => wait_logger.log(reason),
+                    Some(explanation) => wait_logger.log(Reason::EarlierBackup { explanation }),
                 },
             },
             Decision::Run(_) | Decision::Join(_) | Decision::Refuse(_) => {
@@ -157,27 +152,20 @@ async fn create_cluster<M: StateMachine>(node: &NodeHandle<M>, configuration: Co
 pub(crate) struct WaitLogger<'a> {
     wait_reason: &'a WaitReasonSender,
     remedies: &'a RemedyTexts,
-    origin: Origin,
-    began: Instant,
     last: Option<(Reason, Instant)>,
 }
 
 impl<'a> WaitLogger<'a> {
-    pub(crate) fn new(wait_reason: &'a WaitReasonSender, remedies: &'a RemedyTexts, origin: Origin) -> Self {
-        Self { wait_reason, remedies, origin, began: Instant::now(), last: None }
+    pub(crate) fn new(wait_reason: &'a WaitReasonSender, remedies: &'a RemedyTexts) -> Self {
+        Self { wait_reason, remedies, last: None }
     }
 
     pub(crate) fn log(&mut self, reason: Reason) {
-        let in_takeover_grace = self.origin == Origin::Takeover && self.began.elapsed() < TAKEOVER_GRACE;
-        let reason = match reason {
-            Reason::Unreachable { address, .. } if in_takeover_grace => Reason::Dialing { address },
-            reason => reason,
-        };
         let is_repeated = match &self.last {
             Some((last, at)) if *last == reason && at.elapsed() < REMINDER_INTERVAL => return,
             last => last.as_ref().is_some_and(|(last, _)| *last == reason),
         };
-        let text = reason.explain(self.remedies, self.origin);
+        let text = reason.explain(self.remedies);
         let still = if is_repeated { "still " } else { "" };
         // Do not warn about an unresponsive peer the first time, because nodes rarely start simultaneously.
         match reason.is_transient() || !is_repeated && matches!(reason, Reason::Unreachable { .. }) {

@@ -92,7 +92,7 @@ pub(crate) enum Peers {
 }
 
 impl Peers {
-    /// Returns `Listed` if the `--join` list contains any address other than this node's own.
+    /// Returns `Listed` if the node's list contains any address other than this node's own.
     pub(crate) fn from_join_list(join: &[impl ToString], local_address: &str) -> Self {
         if join.iter().any(|address| address.to_string() != local_address) {
             Self::Listed
@@ -186,11 +186,11 @@ impl<F: Fs> DataDirectory<F> {
             _ if source.kind() == io::ErrorKind::Unsupported
                 || Errno::from_io_error(&source) == Some(Errno::NOLCK) =>
             {
-                io_error("lock the file", &file, "choose a --dir on a file system that supports locks")(
+                io_error("lock the file", &file, "choose a directory on a file system that supports locks")(
                     source,
                 )
             }
-            _ => io_error("open the lock file", &file, "choose a --dir that this user can write")(source),
+            _ => io_error("open the lock file", &file, "choose a directory that this user can write")(source),
         })?;
         Ok(Self { fs, path: path.to_owned(), lock: Arc::new(lock) })
     }
@@ -439,7 +439,7 @@ impl fmt::Display for Findings {
 /// Creates the directory and its parents, and fsyncs every ancestor. That includes existing ones, because the process
 /// that created them may have been killed before its fsync.
 fn make_directory<F: Fs>(fs: &F, path: &Path) -> Result<(), DataDirError> {
-    const REMEDY: &str = "choose a --dir that this user can create or write to";
+    const REMEDY: &str = "choose a directory that this user can create or write to";
     fs.create_dir_all(path).map_err(io_error("create the directory", path, REMEDY))?;
     for ancestor in path.ancestors().skip(1) {
         let ancestor = if ancestor.as_os_str().is_empty() { Path::new(".") } else { ancestor };

@@ -18,7 +18,6 @@ pub(crate) struct Problem {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[cfg_attr(not(feature = "server"), expect(dead_code, reason = "some kinds occur only in kvd"))]
 pub(crate) enum ProblemKind {
     /// The node has no cluster yet, or was removed from it.
     NotMember,

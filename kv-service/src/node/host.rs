@@ -1,7 +1,7 @@
 //! Abstracts a node's disk, threads, clock and randomness, so that the whole-node simulation can replace them.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use raft_core::fs::{Fs, StdFs};
 use raft_core::node::Clock;
@@ -16,11 +16,6 @@ pub(crate) trait Host {
     type Fs: Fs;
     type Log: LogStore + Send + 'static;
     type Snapshots: SnapshotStore + Send + 'static;
-
-    /// Returns the directory with the node's own files: `dir`, or a subdirectory if `dir` has etcd's layout.
-    fn locate_data(&self, dir: &Path) -> PathBuf {
-        dir.to_owned()
-    }
 
     /// Creates the data directory if it does not exist, and locks it.
     fn lock(&self, dir: &Path) -> Result<DataDirectory<Self::Fs>, DataDirError>;
@@ -45,11 +40,6 @@ impl Host for Os {
     type Fs = StdFs;
     type Log = LogThread;
     type Snapshots = SnapshotThread<StdFs>;
-
-    #[cfg(feature = "server")]
-    fn locate_data(&self, dir: &Path) -> PathBuf {
-        super::layout::storage_dir(dir)
-    }
 
     fn lock(&self, dir: &Path) -> Result<DataDirectory, DataDirError> {
         DataDirectory::lock(dir)

@@ -69,7 +69,7 @@ pub(crate) struct Preference<'a, M: StateMachine> {
     pub(crate) is_preferred: bool,
     pub(crate) node: &'a NodeHandle<M>,
     pub(crate) forwarder: &'a Forwarder,
-    /// Wraps a request in the peer protocol of `kvd` or of `Replica`.
+    /// Wraps a request in the program's peer protocol.
     pub(crate) encode: fn(LeadRequest) -> Message,
 }
 

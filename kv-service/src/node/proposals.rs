@@ -1,4 +1,4 @@
-//! Determines the outcome of a proposal across lost responses and leader changes, for `kvd` and for each `Replica`.
+//! Determines the outcome of a proposal across lost responses and leader changes.
 //!
 //! The proposal's entry carries a unique [`Tag`], by which the proposing node recognises it in its own log. An
 //! [`Attempt`] is *in doubt* if the leader may have appended it, but has not reported the outcome.

@@ -1,4 +1,4 @@
-//! Performs membership changes on the leader, for `kvctl`, the etcd API and `Replica`.
+//! Performs membership changes on the leader.
 //!
 //! The consensus module checks that a change is valid. This module adds a check that a quorum would still be reachable
 //! afterwards, because a cluster without one can commit nothing, not even an entry that undoes the change.

@@ -1,4 +1,4 @@
-//! Connects the log, the snapshots, the transport and the consensus module, for `kvd` and for each `Replica`.
+//! Connects the log, the snapshots, the transport and the consensus module.
 
 use std::sync::Arc;
 use std::time::Duration;

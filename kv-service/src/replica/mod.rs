@@ -66,6 +66,7 @@ mod proposals;
 mod protocol;
 mod records;
 mod recovery;
+mod remedies;
 mod replies;
 mod requests;
 mod schemas;
@@ -76,6 +77,7 @@ mod shape;
 pub mod simulation;
 mod standing;
 mod start;
+mod start_error;
 mod state_copy;
 mod state_stream;
 mod stop;
@@ -95,7 +97,6 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{broadcast, watch};
 use tokio::task::{JoinError, JoinHandle};
 
-pub use crate::node::StartError;
 pub use crate::node::address::{Address, AddressError};
 pub use crate::node::data_dir::DataDirError;
 pub use application::{Application, Simple};
@@ -129,6 +130,7 @@ pub use raft_net::tls::TlsFiles;
 pub use recovery::{RecoverError, Survivor};
 pub use session_client::SessionClient;
 pub use sessions::{SessionError, SessionId, Sessions};
+pub use start_error::StartError;
 pub use streams::{Event, Events, Leaders, Leadership};
 
 use changes::MembershipChanger;
@@ -170,7 +172,7 @@ pub struct Replica<M: StateMachine> {
     resources: Resources,
 }
 
-/// A replica's metrics since startup. `kvd` builds its `/metrics` page from the same values.
+/// A replica's metrics since startup.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Metrics<'a> {

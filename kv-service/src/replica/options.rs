@@ -11,7 +11,7 @@ use raft_core::driver::SnapshotPolicy;
 use raft_log::LogOptions;
 use raft_net::connector::Connector;
 
-use crate::node::StartError;
+use super::StartError;
 use crate::node::address::Address;
 use crate::node::network::Network;
 

@@ -13,6 +13,7 @@ use raft_net::connector::Listener;
 use tokio::sync::{broadcast, watch};
 use tokio::task::spawn_blocking;
 
+use super::StartError;
 use super::comparison::{Comparison, Verdicts};
 use super::ending::{ExitWatcher, PortWatcher};
 use super::gate::Gate;
@@ -20,6 +21,7 @@ use super::members::address::AddressRecorder;
 use super::proof::{Replay, ReplayCheck};
 use super::proposals::Proposer;
 use super::protocol::SupportedVersions;
+use super::remedies::REMEDIES;
 use super::replies::Replies;
 use super::requests::{HandlerParts, RequestHandler};
 use super::schemas::{Reflection, Schemas};
@@ -31,9 +33,11 @@ use crate::node::bootstrap::{
 };
 use crate::node::data_dir::{DataDirectory, FORMAT, Opened, Peers};
 use crate::node::proposals::Tags;
-use crate::node::remedies::RemedyTexts;
 use crate::node::wiring::{NodeParts, RunningNode};
-use crate::node::{Host, Os, StartError, calls, disk_space, promise};
+use crate::node::{Host, Os, calls, disk_space, promise};
+
+/// Allows renaming, because a replica's name defaults to its address and so changes whenever it moves.
+const RULES: Rules = Rules::any_name(versions::VERSIONED_CLUSTER_VERSION);
 
 /// A hook that initializes the state machine. Runs on a blocking thread, after the data directory is locked.
 type Attach<M> = fn(&mut M, &mut Hooks<M>) -> Result<(), StartError>;
@@ -207,8 +211,8 @@ impl<M: StateMachine> Replica<M> {
     ) {
         let Proposer { node, forwarder, restore, .. } = &self.proposer;
         let newcomer = Newcomer {
-            rules: Rules::LIBRARY,
-            remedies: RemedyTexts::LIBRARY,
+            rules: RULES,
+            remedies: REMEDIES,
             local: self.local.clone(),
             connector: Arc::clone(&self.connector),
             peers: forwarder.calls.peers().clone(),
@@ -223,7 +227,7 @@ impl<M: StateMachine> Replica<M> {
             observed: node.observe(),
             election_timeout: forwarder.election_timeout,
             files: directory.side_files(),
-            remedies: RemedyTexts::LIBRARY,
+            remedies: REMEDIES,
             second_cluster: self.health.second_cluster.clone(),
         };
         let restore = RestoreWatch {
@@ -234,7 +238,7 @@ impl<M: StateMachine> Replica<M> {
             system_clock: Arc::new(|| {
                 SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
             }),
-            remedies: RemedyTexts::LIBRARY,
+            remedies: REMEDIES,
             // The warning reports the wait. `wait_reason_tx` would make it the reason of an orderly stop.
             wait_reason: watch::Sender::new(None),
             second_cluster: self.health.second_cluster.clone(),
@@ -246,7 +250,7 @@ impl<M: StateMachine> Replica<M> {
             if newcomer.local.cluster_id.is_none() {
                 bootstrap::join_cluster(newcomer, node.clone(), &wait_reason_tx).await;
             }
-            let record = |ended: Superseded| Some(ended.record(&*directory.upgrade()?, RemedyTexts::LIBRARY));
+            let record = |ended: Superseded| Some(ended.record(&*directory.upgrade()?, REMEDIES));
             wait_reason_tx.send_replace(tokio::select! {
                 ended = search.run() => record(ended),
                 ended = restore.run() => record(ended),
@@ -327,7 +331,7 @@ async fn prepare(
         listener.map_err(|source| StartError::Listen { port: "peer", address: listen.clone(), source })?;
     let listener = port.watch(listener);
     let (directory, channels) = (DataDirectory::lock(&dir)?, node::channels());
-    bootstrap::check_refusal(&directory, RemedyTexts::LIBRARY)?;
+    bootstrap::check_refusal(&directory, REMEDIES)?;
     let peers = Peers::from_join_list(&replicas, address.as_str());
     let opened = directory.open_for_start(&extra.log, &raft, &channels.0, peers, None).await?;
     let mut local = Local {
@@ -351,15 +355,7 @@ async fn prepare(
     if has_retyped_text {
         ReplayCheck::discard_if_text_sensitive(&directory.side_files());
     }
-    bootstrap::resume(
-        &directory,
-        members.as_ref(),
-        &mut local,
-        Rules::LIBRARY,
-        RemedyTexts::LIBRARY,
-        &connector,
-    )
-    .await?;
+    bootstrap::resume(&directory, members.as_ref(), &mut local, RULES, REMEDIES, &connector).await?;
     directory.add_format(FORMAT)?;
     promise::wait_out_previous_lease(&directory.side_files(), &raft).await;
     let restore = Restore::load(&directory, &local, members.as_ref())?;

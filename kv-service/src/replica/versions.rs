@@ -57,7 +57,7 @@ const SLOW_AFTER: Duration = Duration::from_mins(1);
 /// counts as a problem only when it causes such a refusal.
 const REPORT_REFUSAL_FOR: Duration = Duration::from_secs(10);
 
-/// Returns the application version, or `None` if it was raised but the notes were lost, as after `kvd recover`. Each
+/// Returns the application version, or `None` if it was raised but the notes were lost, as after a recovery by another tool. Each
 /// replica then assumes its binary's version, because an earlier version could drop fields from the state.
 pub(super) fn application_version(members: &Configuration) -> Option<u32> {
     let noted =

@@ -9,8 +9,8 @@ use anyhow::{Result, anyhow};
 
 use super::swap;
 use crate::config::RollbackConfig;
+use crate::layout::{self, ETCD_DATABASE, ETCD_WAL, MEMBER};
 use crate::node::data_dir::{LOCK, lock_shared};
-use crate::node::layout::{self, ETCD_DATABASE, ETCD_WAL, MEMBER};
 use crate::takeover::fence::Fence;
 use crate::takeover::switch;
 

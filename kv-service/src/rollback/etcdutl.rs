@@ -9,7 +9,7 @@ use std::process::Command;
 use super::file::Export;
 use super::plan::State;
 use super::position::Member;
-use crate::node::layout::{ETCD_DATABASE, MEMBER};
+use crate::layout::{ETCD_DATABASE, MEMBER};
 
 /// etcd 3.4 has no `etcdutl`, and the `etcdctl` of 3.6 cannot restore.
 const RESTORE_TOOLS: [&str; 2] = ["etcdutl", "etcdctl"];

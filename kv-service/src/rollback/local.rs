@@ -14,9 +14,9 @@ use super::position::{Log, Member, NO_CLUSTER, Position};
 use crate::backup::etcd::directory::EtcdDirectory;
 use crate::backup::{Backup, BackupError, data_dir};
 use crate::config::RollbackConfig;
+use crate::layout::{self, Contents, ETCD_DATABASE, ETCD_WAL, ROLLBACK_RECEIPT};
 use crate::membership::restored::{self, Seed};
 use crate::node::data_dir::{DataDirError, DataDirectory, SmallFile, superseded_file};
-use crate::node::layout::{self, Contents, ETCD_DATABASE, ETCD_WAL, ROLLBACK_RECEIPT};
 use crate::takeover::fence::Fence;
 
 const REPLACE_ADVICE: &str = "roll back the other members, then replace this member once etcd is running. \

@@ -26,10 +26,10 @@ use rustix::io::Errno;
 use super::directories::Directories;
 use super::etcdutl;
 use super::position::Receipt;
-use crate::node::data_dir::{LOCK, LOG, SNAPSHOTS, SmallFile};
-use crate::node::layout::{
+use crate::layout::{
     self, ETCD_WAL, MEMBER, OLD_ETCD_DIR, ROLLBACK_MARKER, ROLLBACK_RECEIPT, TAKEOVER_STAGING,
 };
+use crate::node::data_dir::{LOCK, LOG, SNAPSHOTS, SmallFile};
 use crate::takeover::fence::Fence;
 
 const STAGING_DIR: &str = "rollback.part";

@@ -12,8 +12,8 @@ use super::fence::Fence;
 use crate::backup::etcd::directory::{EtcdDirectory, Member};
 use crate::config::TakeoverConfig;
 use crate::config::url::Url;
+use crate::layout::{ETCD_WAL, MEMBER, OLD_ETCD_DIR};
 use crate::memory;
-use crate::node::layout::{ETCD_WAL, MEMBER, OLD_ETCD_DIR};
 use crate::store::Footprint;
 
 const MIB: u64 = 1 << 20;

@@ -14,7 +14,7 @@ use super::switch::PLAN;
 use crate::backup::etcd::directory::Member;
 use crate::backup::{Backup, NewNode, RestoreOptions, restore};
 use crate::config::TakeoverConfig;
-use crate::node::layout::{self, TAKEOVER_STAGING};
+use crate::layout::{self, TAKEOVER_STAGING};
 use crate::store::{Loaded, Store};
 
 /// The cluster that the copy belongs to.

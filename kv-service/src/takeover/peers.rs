@@ -21,10 +21,10 @@ use super::wire::{self, MAX_FRAME_BYTES, StateStream};
 use super::{checks, on_dedicated_thread};
 use crate::backup::etcd::directory::Member;
 use crate::config::TakeoverConfig;
+use crate::layout::{ETCD_DATABASE, MEMBER};
 use crate::membership::token_statement;
 use crate::memory::Allowance;
 use crate::node::bootstrap::Introduction;
-use crate::node::layout::{ETCD_DATABASE, MEMBER};
 use crate::node::network::anonymous_identity;
 use crate::store::{Footprint, Keep, Loaded, Store};
 

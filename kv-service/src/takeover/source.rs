@@ -117,7 +117,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::node::layout::{ETCD_DATABASE, ETCD_WAL, MEMBER};
+    use crate::layout::{ETCD_DATABASE, ETCD_WAL, MEMBER};
 
     const DATABASE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/etcd-snapshots/3.5.db");
 

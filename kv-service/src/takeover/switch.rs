@@ -18,7 +18,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
 use super::fence::Fence;
-use crate::node::layout::{self, ETCD_WAL, MEMBER, TAKEOVER_STAGING, displaced_member, old_etcd_path};
+use crate::layout::{self, ETCD_WAL, MEMBER, TAKEOVER_STAGING, displaced_member, old_etcd_path};
 
 /// The file in [`TAKEOVER_STAGING`] that records the plan. Its presence marks the staged data as complete.
 pub(super) const PLAN: &str = "plan.json";
@@ -71,7 +71,7 @@ pub(crate) fn complete(dir: &Path) -> io::Result<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::layout::{Contents, ETCD_DATABASE};
+    use crate::layout::{Contents, ETCD_DATABASE};
 
     /// Creates a data directory that holds etcd's files and the staged kvd data.
     fn staged_takeover(is_nested: bool) -> tempfile::TempDir {

@@ -16,8 +16,8 @@ use kv_client::protocol::MemberStatus;
 use raft_core::configuration::Configuration;
 use raft_core::fs::StdFs;
 
+use crate::layout;
 use crate::node::data_dir::{DataDirError, DataDirectory, is_data_loss, recorded_formats};
-use crate::node::layout;
 use crate::service::member_status;
 
 pub use log::{entries, segments};

@@ -18,7 +18,7 @@ use super::tail;
 use super::target::Target;
 use super::upload_cursor::Writer;
 use crate::config::time::display_restore_point;
-use crate::node::bootstrap::{BackupSearch, Reason};
+use crate::node::bootstrap::BackupSearch;
 use crate::store::{MIN_BUMP, Stats, Store};
 
 /// The pause between two searches. A search that hangs is reported at twice this interval.
@@ -32,34 +32,48 @@ struct Search {
     shared: Arc<Shared>,
     /// The attempt in progress. It is never abandoned, so a target that hangs blocks only one thread.
     attempt: BoxFuture<'static, io::Result<Option<String>>>,
-    reason: Reason,
+    /// Why the node waits, as of the last attempt.
+    reason: String,
 }
 
 /// A target that fails or hangs may hold a backup, and an empty cluster would tell its clients that their keys are gone.
 /// Only an answer therefore ends the search, however long that takes.
 pub(super) fn search(shared: Arc<Shared>) -> Box<dyn BackupSearch> {
     let attempt = attempt_after(Duration::ZERO, Arc::clone(&shared));
-    let reason = failure(&shared, "it has not responded yet".to_owned());
+    let reason = explain_failure(&shared, "it has not responded yet");
     Box::new(Search { shared, attempt, reason })
 }
 
 #[async_trait]
 impl BackupSearch for Search {
-    async fn obstacle(&mut self) -> Option<Reason> {
+    async fn obstacle(&mut self) -> Option<String> {
         if let Ok(result) = timeout(2 * SEARCH_INTERVAL, &mut self.attempt).await {
             self.attempt = attempt_after(SEARCH_INTERVAL, Arc::clone(&self.shared));
             self.reason = match result {
                 Ok(None) => return None,
-                Ok(Some(description)) => Reason::EarlierBackup { description },
-                Err(error) => failure(&self.shared, error.to_string()),
+                Ok(Some(description)) => explain_backup(&description),
+                Err(error) => explain_failure(&self.shared, &error.to_string()),
             };
         }
         Some(self.reason.clone())
     }
 }
 
-fn failure(shared: &Shared, error: String) -> Reason {
-    Reason::BackupTargetFails { target: shared.settings.target.display().to_string(), error }
+fn explain_backup(description: &str) -> String {
+    format!(
+        "this node has no data, but {description}, so it will not create an empty cluster. If a data volume is not \
+         mounted, mount it and restart the node. If the data is lost, stop the node, empty its directory, and run kvd \
+         snapshot restore. To start empty, move that backup out of the target, or choose another --backup-to"
+    )
+}
+
+fn explain_failure(shared: &Shared, error: &str) -> String {
+    format!(
+        "this node has no data, and cannot check its backup target {} for an earlier cluster: {error}. It keeps \
+         retrying, and will not create an empty cluster until the target answers. Mount, create or repair the target, \
+         or restart the node with another --backup-to or none",
+        shared.settings.target.display()
+    )
 }
 
 fn attempt_after(delay: Duration, shared: Arc<Shared>) -> BoxFuture<'static, io::Result<Option<String>>> {

@@ -22,7 +22,7 @@ use crate::backup::file::read_error;
 use crate::backup::format::ReadError;
 use crate::backup::{Backup, BackupError};
 use crate::config::url::Url;
-use crate::node::layout::{ETCD_DATABASE, ETCD_WAL, MEMBER, unused_old_path};
+use crate::layout::{ETCD_DATABASE, ETCD_WAL, MEMBER, unused_old_path};
 use crate::store::{Keep, Loaded};
 
 /// How long to retry a read that overlaps an etcd commit. This limits time instead of attempts, because each attempt on

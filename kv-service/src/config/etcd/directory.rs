@@ -4,8 +4,8 @@ use std::path::Path;
 
 use raft_core::fs::StdFs;
 
+use crate::layout::{self, Contents};
 use crate::node::data_dir::{DataDirectory, LOG, SNAPSHOTS};
-use crate::node::layout::{self, Contents};
 
 /// Fails if `dir` holds data that the node cannot use, because the node would otherwise start with an empty store. A
 /// directory that already contains a kvd log alongside etcd's files is accepted.

@@ -16,8 +16,8 @@ use raft_core::types::EntryId;
 use raft_log::LogOptions;
 
 use super::open_verified;
+use crate::daemon::StartError;
 use crate::membership::first_revision::clock_behind_warning;
-use crate::node::StartError;
 use crate::node::data_dir::{DataDirectory, LOG, Opened, SNAPSHOTS, Transition, error_sinks};
 use crate::store::Store;
 use crate::store::revision_clock::RevisionFloor;

@@ -10,8 +10,8 @@ use raft_net::connector::Connector;
 use super::{PreparedRecovery, RecoverError};
 use crate::backup::salvage;
 use crate::config::Config;
+use crate::daemon::StartError;
 use crate::daemon::plan::{Force, Plan};
-use crate::node::StartError;
 use crate::node::data_dir::{DataDirError, DataDirectory, FlagMarker};
 
 const BLOCKED_ADVICE: &str = "Recovery stays blocked until this node starts without --force-new-cluster. To start as a member of the \

@@ -1,7 +1,6 @@
 //! Decides whether a starting node creates a cluster, joins one, resumes, waits or refuses to run. The decision is a
-//! pure function of the data directory, the flags and the other nodes' responses, shared by `kvd run`, `kvd etcd` and
-//! `Replica`. The table in docs/members-reference.md is generated from it. A node's *list* is its `--join` or
-//! `--initial-cluster`.
+//! pure function of the data directory, the [`Rules`] and the other nodes' responses. The table in
+//! docs/members-reference.md is generated from it. A node's *list* holds the addresses of the initial members.
 //!
 //! Invariant (one-founder): among nodes with the same list, only the *founder*, whose address sorts first, writes the
 //! initial configuration. It waits until all listed nodes are connected, have the same list, and belong to no cluster, so
@@ -299,8 +298,8 @@ fn other_cluster_listed(
 
 /// Returns an objection if the cluster needs a newer release, or the directory belongs to another member.
 fn check_version_and_name(rules: Rules, local: &Introduction, members: &Configuration) -> Option<Objection> {
-    if members.cluster_version() > crate::CLUSTER_VERSION {
-        return Some(Objection::TooOld { found: crate::CLUSTER_VERSION, needed: members.cluster_version() });
+    if members.cluster_version() > rules.newest_version {
+        return Some(Objection::TooOld { found: rules.newest_version, needed: members.cluster_version() });
     }
     // A new member may not have received the entry that records its name and client address yet.
     let member = members.member(local.id).filter(|member| !member.client_address.is_empty())?;

@@ -132,7 +132,7 @@ impl Introduction {
     }
 
     /// Whether the cluster of `peer` may have reserved an id for this node. A node that may create a cluster considers
-    /// only clusters with the same token. A node that only joins has no token, because `etcdctl member add` prints
+    /// only clusters with the same token. A node that only joins has no token, because etcd's tools print
     /// none.
     pub(crate) fn may_claim_at(&self, peer: &Self) -> bool {
         peer.cluster_id.is_some() && (!self.lists_itself() || self.token() == peer.token())

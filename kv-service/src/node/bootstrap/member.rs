@@ -73,7 +73,7 @@ async fn check_with_peers<F: Fs>(
     connector: &Arc<dyn Connector>,
 ) -> Result<(Vec<ClusterId>, Responses), StartError> {
     let Some(cluster_id) = local.cluster_id else { return Ok(Default::default()) };
-    // Exclude the current cluster, which an interrupted `kvd recover` may already have recorded as an ancestor.
+    // Exclude the current cluster, which an interrupted recovery may already have recorded as an ancestor.
     let mut ancestors = directory.ancestors()?;
     ancestors.retain(|ancestor| *ancestor != cluster_id);
     Statement::add_all(local, ancestors.iter().copied().map(Statement::Ancestor));

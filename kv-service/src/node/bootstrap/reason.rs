@@ -11,19 +11,6 @@ use crate::node::StartError;
 use crate::node::data_dir::superseded_file;
 use crate::node::remedies::{PUT_BACK_DIRECTORY, RemedyTexts};
 
-/// Where a waiting node got its member list, which determines how to correct that list.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Origin {
-    Flags,
-    Restore,
-    /// From a takeover, the in-place migration from etcd. The data directories hold the only copies of the data, so
-    /// never advise emptying them.
-    Takeover,
-}
-
-/// The remedy for a takeover that cannot finish.
-const ROLL_BACK: &str = "keep every data directory and see \"Go back to etcd\" in the manual";
-
 /// Why a node is not serving requests yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Reason {
@@ -99,14 +86,9 @@ pub(crate) enum Reason {
         peer: NodeLabel,
         address: String,
     },
-    /// This node would create a cluster, but its backup target has this backup of an earlier one.
+    /// This node would create a cluster, but has or may have a backup of an earlier one.
     EarlierBackup {
-        description: String,
-    },
-    /// This node would create a cluster, but cannot tell whether its backup target has an earlier one.
-    BackupTargetFails {
-        target: String,
-        error: String,
+        explanation: String,
     },
     /// This node's restore is pending, and a member of another cluster is in its way.
     Rival {
@@ -139,20 +121,6 @@ pub(crate) enum Reason {
     },
 }
 
-impl Origin {
-    /// How to correct the member list.
-    fn remedy(self, remedies: &RemedyTexts) -> String {
-        match self {
-            Self::Restore => {
-                "empty the data directories and restore all members again with a corrected --initial-cluster"
-                    .to_owned()
-            }
-            Self::Flags => format!("correct {} on every node", remedies.list_setting),
-            Self::Takeover => ROLL_BACK.to_owned(),
-        }
-    }
-}
-
 impl Reason {
     /// Whether the wait can end without operator action.
     pub(super) const fn is_transient(&self) -> bool {
@@ -165,31 +133,16 @@ impl Reason {
         )
     }
 
-    pub(super) fn explain(&self, remedies: &RemedyTexts, origin: Origin) -> String {
-        let remedy = origin.remedy(remedies);
+    /// Returns the reason with its remedy, for the operator.
+    pub(crate) fn explain(&self, remedies: &RemedyTexts) -> String {
+        if let Some(text) = (remedies.reword)(self) {
+            return text;
+        }
+        let remedy = remedies.correct_list;
         match self {
-            // A directory from `etcdutl snapshot restore` is taken over too.
-            Self::PeerIsEmpty { address, .. } if origin == Origin::Takeover => format!(
-                "the node at {address} has no data, but every listed member needs the same data. After etcdutl snapshot \
-                 restore, stop that node, and restore the same file there too. In a migration, start that node with its \
-                 original etcd data, or {remedy}"
-            ),
-            Self::NotRestored { address } | Self::OtherStatements { address, .. }
-                if origin == Origin::Takeover =>
-            {
-                format!(
-                    "the node at {address} is not part of this takeover from etcd. Start that node with its \
-                     original etcd data, or {remedy}"
-                )
+            Self::RunsEtcd { address } => {
+                format!("the node listed as {address} runs etcd, which has another protocol: {remedy}")
             }
-            Self::RunsEtcd { address } if origin == Origin::Flags => format!(
-                "the node listed as {address} runs etcd, and kvd cannot join an etcd cluster. Run etcd on this node too, \
-                 with an empty data directory. To switch to kvd, migrate all members together afterwards: see \
-                 \"Migrate in place\" in the manual. If the address is wrong, {remedy}"
-            ),
-            Self::RunsEtcd { address } => format!(
-                "the node listed as {address} still runs etcd: switch it to kvd in the same way as this node, or {remedy}"
-            ),
             Self::Dialing { address } => format!("the node listed as {address} has not responded yet"),
             Self::Unreachable { address, error } => {
                 format!("the node listed as {address} does not answer ({error}): start it, or {remedy}")
@@ -274,17 +227,7 @@ impl Reason {
                 "{peer} at {address} starts from existing data, and needs the same data on every listed member: stop this \
                  node, empty its directory, and restore the same file here, or put back its etcd data after a migration"
             ),
-            Self::EarlierBackup { description } => format!(
-                "this node has no data, but {description}, so it will not create an empty cluster. If a data volume \
-                 is not mounted, mount it and restart the node. If the data is lost, stop the node, empty its directory, and \
-                 run kvd snapshot restore. To start empty, move that backup out of the target, or choose another \
-                 --backup-to"
-            ),
-            Self::BackupTargetFails { target, error } => format!(
-                "this node has no data, and cannot check its backup target {target} for an earlier cluster: {error}. It \
-                 keeps retrying, and will not create an empty cluster until the target answers. Mount, create or repair \
-                 the target, or restart the node with another --backup-to or none"
-            ),
+            Self::EarlierBackup { explanation } => explanation.clone(),
             Self::Rival { .. }
             | Self::RivalRestore { .. }
             | Self::WorkingRival { .. }
@@ -434,11 +377,9 @@ impl Objection {
                     dir,
                 };
             }
-            Self::NotAdded { address } => format!(
-                "the cluster has no member with the peer address {address}: run etcdctl member add first, and start \
-                 this node with the environment variables that it prints. If this node replaces a lost member, \
-                 begin with etcdctl member remove for that member"
-            ),
+            Self::NotAdded { address } => {
+                format!("the cluster has no member with the peer address {address}: {}", remedies.add_first)
+            }
             Self::Bootstrapped { id, name } => format!(
                 "member {name} ({id}) at this peer address has already been bootstrapped with another data \
                  directory. This node cannot run as that member, because it lacks the member's votes and writes. \
@@ -484,7 +425,7 @@ pub(super) fn yielded_message(remedies: &RemedyTexts, rival: &str) -> String {
     format!(
         "this node was restored from a backup, but {rival}, so it must not serve as a second cluster. It has acknowledged \
          no write. To join the other cluster, {}. To go back to the backup instead, stop all other members, move the data \
-         of every node aside, and restore again, since a continuous backup has newer writes by now. For a drill, use other \
+         of every node aside, and restore again, since a newer backup may exist by now. For a drill, use other \
          addresses, and list only this node in {}",
         remedies.join_instead, remedies.list_setting
     )
@@ -509,40 +450,4 @@ pub(super) fn second_cluster_message(remedies: &RemedyTexts, survivor: &Survivor
         survivor.describe(),
         remedies.add_new
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_replica_is_not_sent_to_the_commands_of_the_server() {
-        let local = Introduction {
-            id: NodeId::new(2).unwrap(),
-            newest_version: 1,
-            name: "n1".to_owned(),
-            peer_address: "a:7201".to_owned(),
-            client_address: "a:7101".to_owned(),
-            join: Vec::new(),
-            statements: Vec::new(),
-            cluster_id: None,
-        };
-        let refusal = Refusal::UnknownSender { cluster_id: ClusterId(7), holder: NodeId::new(1) };
-        assert!(joining_advice(&local, &refusal, RemedyTexts::KVD).contains("kvd recover"));
-        let advice = joining_advice(&local, &refusal, RemedyTexts::LIBRARY);
-        assert!(advice.contains("replace_member") && !advice.contains("kvd"), "{advice}");
-    }
-
-    #[test]
-    fn only_a_restore_gets_the_advice_to_empty_a_directory() {
-        let address = || "a:2380".to_owned();
-        let unreachable = Reason::Unreachable { address: address(), error: "refused".to_owned() };
-        for reason in
-            [unreachable, Reason::NotRestored { address: address() }, Reason::RunsEtcd { address: address() }]
-        {
-            assert!(reason.explain(RemedyTexts::ETCD, Origin::Restore).contains("empty"));
-            let text = reason.explain(RemedyTexts::ETCD, Origin::Takeover);
-            assert!(text.ends_with(ROLL_BACK) && !text.contains("empty"), "{text}");
-        }
-    }
 }

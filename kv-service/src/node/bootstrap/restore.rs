@@ -15,7 +15,6 @@
 //! Invariant (a refusal lasts): a restore that has yielded never runs again. Otherwise an automatic restart would
 //! eventually find the working cluster unreachable, and a single write would then supersede that cluster.
 
-#[cfg(feature = "server")]
 mod first_start;
 mod rivals;
 mod watch;
@@ -39,9 +38,7 @@ use crate::node::StartError;
 use crate::node::data_dir::{DataDirError, DataDirectory, FlagMarker, SmallFile};
 use crate::node::remedies::RemedyTexts;
 use crate::node::watched;
-#[cfg(feature = "server")]
-pub(crate) use rivals::Voter;
-pub(crate) use rivals::{ClusterView, Lookout, ViewQuery};
+pub(crate) use rivals::{ClusterView, Lookout, ViewQuery, Voter};
 pub(crate) use watch::RestoreWatch;
 
 /// Bounds the work that strangers at the peer port can cause.

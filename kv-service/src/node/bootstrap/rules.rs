@@ -1,10 +1,12 @@
-//! The bootstrap rules that differ between `kvd run`, `kvd etcd` and `Replica`.
+//! The bootstrap rules that differ between the programs that run a node.
 
+/// Each constructor takes the newest cluster version that the program supports.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rules {
+    pub(super) newest_version: u32,
     pub(super) reserved_id: ReservedId,
     pub(super) renaming: Renaming,
-    /// Whether a member refuses to start if most nodes in its `--join` list belong to another cluster.
+    /// Whether a member refuses to start if most nodes in its list belong to another cluster.
     pub(crate) checks_listed_cluster: bool,
 }
 
@@ -26,19 +28,38 @@ pub(super) enum Renaming {
 }
 
 impl Rules {
-    pub(crate) const KVD: Self =
-        Self { reserved_id: ReservedId::IfOffered, renaming: Renaming::Refused, checks_listed_cluster: true };
+    /// A member keeps its name, and a new node uses a reserved id if there is one.
+    pub(crate) const fn fixed_name(newest_version: u32) -> Self {
+        Self {
+            newest_version,
+            reserved_id: ReservedId::IfOffered,
+            renaming: Renaming::Refused,
+            checks_listed_cluster: true,
+        }
+    }
 
-    /// With `--machines`, a node is named after its address, which can change.
-    pub(crate) const MACHINES: Self = Self { renaming: Renaming::ToUnusedName, ..Self::KVD };
+    /// Like [`fixed_name`](Self::fixed_name), but a member may take a name that no other member has.
+    pub(crate) const fn unique_name(newest_version: u32) -> Self {
+        Self { renaming: Renaming::ToUnusedName, ..Self::fixed_name(newest_version) }
+    }
 
-    pub(crate) const ETCD: Self = Self {
-        reserved_id: ReservedId::Required,
-        renaming: Renaming::ToUnusedName,
-        checks_listed_cluster: false,
-    };
+    /// A node joins only under the id that was reserved for it, and its list matters only until then.
+    pub(crate) const fn added_first(newest_version: u32) -> Self {
+        Self {
+            newest_version,
+            reserved_id: ReservedId::Required,
+            renaming: Renaming::ToUnusedName,
+            checks_listed_cluster: false,
+        }
+    }
 
-    /// Allows renaming, because a replica's name defaults to its address and so changes whenever it moves.
-    pub(crate) const LIBRARY: Self =
-        Self { reserved_id: ReservedId::Never, renaming: Renaming::Allowed, checks_listed_cluster: false };
+    /// Only its own id identifies a member.
+    pub(crate) const fn any_name(newest_version: u32) -> Self {
+        Self {
+            newest_version,
+            reserved_id: ReservedId::Never,
+            renaming: Renaming::Allowed,
+            checks_listed_cluster: false,
+        }
+    }
 }

@@ -19,6 +19,7 @@ use super::contacts::GREETING_TIMEOUT;
 use super::decision::survivor;
 use super::introduction::Introduction;
 use super::reason::{Survivor, SurvivorKind, second_cluster_message, superseded_message, yielded_message};
+use crate::node::StartError;
 use crate::node::data_dir::{DataDirectory, FlagMarker, SideFiles, SmallFile};
 use crate::node::remedies::RemedyTexts;
 
@@ -63,14 +64,9 @@ impl Superseded {
     }
 
     /// Like [`record`](Self::record), during startup.
-    #[cfg(feature = "server")]
-    pub(crate) fn into_error(
-        self,
-        directory: &DataDirectory<impl Fs>,
-        remedies: &RemedyTexts,
-    ) -> crate::node::StartError {
+    pub(crate) fn into_error(self, directory: &DataDirectory<impl Fs>, remedies: &RemedyTexts) -> StartError {
         let reason = self.record(directory, remedies);
-        crate::node::StartError::Superseded { dir: directory.path().to_owned(), reason }
+        StartError::Superseded { dir: directory.path().to_owned(), reason }
     }
 }
 

@@ -28,7 +28,7 @@ pub enum DataDirError {
         advice: &'static str,
     },
     /// The directory is in use by another process.
-    #[error("data directory {}: in use by another process; stop that process, or choose another --dir", path.display())]
+    #[error("data directory {}: in use by another process; stop that process, or choose another directory", path.display())]
     InUse {
         /// The path of the data directory.
         path: PathBuf,
@@ -61,7 +61,7 @@ pub enum DataDirError {
     },
     /// The log starts after the end of the newest valid snapshot, and no other node is known to have the
     /// entries in between.
-    #[error("{}", lost_snapshot(.path, *.base, *.whole, .damaged, RemedyTexts::KVD))]
+    #[error("{}", lost_snapshot(.path, *.base, *.whole, .damaged, "its list"))]
     SnapshotLost {
         /// The path of the data directory.
         path: PathBuf,
@@ -89,7 +89,6 @@ pub enum DataDirError {
 
 impl DataDirError {
     /// Whether files are corrupt or missing, or the disk cannot read them.
-    #[cfg(feature = "server")]
     pub(crate) fn is_corruption(&self) -> bool {
         use rustix::io::Errno;
         match self {
@@ -105,12 +104,11 @@ impl DataDirError {
         }
     }
 
-    /// Returns the message for `kvd`, which appends its own advice about [corruption](Self::is_corruption).
-    #[cfg(feature = "server")]
+    /// Returns the message for a program that appends its own advice about [corruption](Self::is_corruption).
     pub(crate) fn explain(&self, remedies: &RemedyTexts) -> String {
         match self {
             Self::SnapshotLost { path, base, whole, damaged } => {
-                Self::without_advice(lost_snapshot(path, *base, *whole, damaged, remedies))
+                Self::without_advice(lost_snapshot(path, *base, *whole, damaged, remedies.list_setting))
             }
             _ if self.is_corruption() => Self::without_advice(self),
             _ => self.to_string(),
@@ -139,7 +137,7 @@ fn lost_snapshot(
     base: EntryId,
     whole: EntryId,
     damaged: &[FileError],
-    remedies: &RemedyTexts,
+    list_setting: &str,
 ) -> String {
     format!(
         "data directory {}: the log starts after entry {base}, but the newest intact snapshot ends at entry \
@@ -147,7 +145,7 @@ fn lost_snapshot(
          with other members in {}. Nothing was changed; {RECOVERY_ADVICE}",
         path.display(),
         CorruptSnapshots(damaged),
-        remedies.list_setting
+        list_setting
     )
 }
 

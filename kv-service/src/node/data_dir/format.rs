@@ -16,7 +16,7 @@ use super::{DataDirError, DataDirectory, SmallFile, io_error};
 /// The format that this release writes. It reads all formats up to this one.
 pub(crate) const FORMAT: u32 = 3;
 
-/// The format that `kvd` records at startup. It writes nothing newer until the cluster version rises, so the operator
+/// The format that a node records at startup. It writes nothing newer until the cluster version rises, so the operator
 /// can still roll back to the previous release.
 pub(crate) const FORMAT_AT_START: u32 = 2;
 
@@ -29,9 +29,11 @@ const PREFIX: &str = SmallFile::Format.name();
 pub(crate) fn recorded_formats(fs: &impl Fs, path: &Path) -> Result<Vec<u32>, DataDirError> {
     let names = match fs.read_dir(path) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Vec::new(),
-        names => {
-            names.map_err(io_error("list the directory", path, "choose a --dir that this user can read"))?
-        }
+        names => names.map_err(io_error(
+            "list the directory",
+            path,
+            "choose a directory that this user can read",
+        ))?,
     };
     let formats: Vec<u32> = names.iter().filter_map(|name| name.strip_prefix(PREFIX)?.parse().ok()).collect();
     match formats.iter().max() {

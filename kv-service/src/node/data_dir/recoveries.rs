@@ -13,11 +13,11 @@ const RECOVERED: &str = SmallFile::Recovered.name();
 /// has come.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum FlagMarker {
-    /// `--force-new-cluster` was applied, or there was nothing to recover.
+    /// A recovery at startup was requested, and was applied, or there was nothing to recover.
     Forced,
-    /// `--force-new-cluster` was refused.
+    /// A recovery at startup was refused.
     Refused,
-    /// The node was started with `--others-are-lost`.
+    /// The node was started with the assurance that the other members are lost.
     Overridden,
     RestorePending,
     RestoreRefused,

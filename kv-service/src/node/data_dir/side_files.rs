@@ -67,7 +67,6 @@ impl<F: Fs> DataDirectory<F> {
 
 impl SideFiles {
     /// Accesses the side files in `dir` without locking it, for read-only commands.
-    #[cfg(feature = "server")]
     pub(crate) fn unlocked(dir: &Path) -> Self {
         Self { fs: Arc::new(raft_core::fs::StdFs), dir: dir.to_owned() }
     }
@@ -99,7 +98,6 @@ impl SideFiles {
     }
 
     /// Like [`store`](Self::store), for a file that the node cannot do without.
-    #[cfg(feature = "server")]
     pub(crate) fn try_store(&self, file: SmallFile, value: &impl Serialize) -> io::Result<()> {
         self.fs.replace(&self.dir, file.name(), Some(&encode(value)))
     }

@@ -49,11 +49,11 @@ small_files! {
     Recovered = "recovered-",
     /// How far a pending recovery must advance the revision.
     Bump = "bump-",
-    /// The node was last started with `--force-new-cluster`.
+    /// The node was last started with the request to recover it.
     Forced = "forced",
-    /// `--force-new-cluster` was refused.
+    /// A recovery at startup was refused.
     ForceRefused = "force-refused",
-    /// The node was last started with `--others-are-lost`.
+    /// The node was last started with the assurance that the other members are lost.
     Overridden = "overridden",
     /// A cluster that was recovered without this node.
     Superseded = "superseded-",
@@ -124,7 +124,6 @@ impl SmallFile {
     }
 
     /// Whether `name` is one of a node's marker or state files.
-    #[cfg(feature = "server")]
     pub(crate) fn is_known(name: &str) -> bool {
         let format = name.strip_prefix(Self::Format.name());
         format.is_some_and(|number| number.parse::<u32>().is_ok())

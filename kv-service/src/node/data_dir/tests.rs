@@ -37,7 +37,7 @@ fn a_directory_cannot_be_created_inside_a_file() {
     let file = parent.path().join("file");
     std::fs::write(&file, "here").unwrap();
     let error = DataDirectory::lock(&file.join("n1")).unwrap_err().to_string();
-    assert!(error.contains("--dir") && error.contains("file"), "{error}");
+    assert!(error.contains("choose a directory") && error.contains("file"), "{error}");
     assert_eq!(std::fs::read(&file).unwrap(), b"here");
 }
 

@@ -7,7 +7,7 @@ use raft_core::node::Consistency;
 
 use super::DiskApplication;
 use super::state_machine::{OnDisk, codec};
-use crate::node::StartError;
+use crate::replica::StartError;
 use crate::replica::start::start;
 use crate::replica::{LeaderTerm, Replica, ReplicaBuilder};
 

@@ -14,7 +14,7 @@ use tokio::runtime::Handle;
 
 use super::snapshot::{self, Header, SnapshotReader};
 use super::{Batch, DatabaseView, DiskApplication};
-use crate::node::StartError;
+use crate::replica::StartError;
 use crate::replica::commands::Codec;
 use crate::replica::schemas::Reflection;
 use crate::replica::shape::{Shape, Shapes};

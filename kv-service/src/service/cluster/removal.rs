@@ -28,6 +28,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use crate::limits::{LEAVING_CHECK_INTERVAL, MAX_LEADERLESS_ELECTION_TIMEOUTS, REMOVAL_CHECK_INTERVAL};
 use crate::node::bootstrap::{Introduction, WaitReasonSender};
+use crate::remedies;
 use crate::service::Service;
 use crate::store::Store;
 
@@ -80,7 +81,7 @@ pub(crate) async fn run(
         let current = detector.check(&observation, removal.clone()).await;
         if current != removal {
             let profile = &detector.service.parts.profile;
-            let remedy = (profile.remedies().add_again)(detector.service.local());
+            let remedy = remedies::add_again(detector.service.local(), profile.follows_etcd_rules);
             let text = current.as_ref().map(|why| {
                 format!(
                     "{why}. This node does not vote, and has closed its client port. Stop it, or {remedy}"

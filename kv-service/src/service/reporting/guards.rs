@@ -13,6 +13,7 @@ use crate::limits::guards::{
 };
 use crate::node::data_dir::SmallFile;
 use crate::node::health::{Problem, ProblemKind};
+use crate::remedies;
 use crate::service::Service;
 
 impl Service {
@@ -119,7 +120,7 @@ impl Service {
                  member's data directory. If the copy is already up to date, stop the original process instead \
                  and run {} with the new address. If the cluster has no leader, stop the node that reports this \
                  warning, remove {}, and start that node again",
-                self.parts.profile.remedies().update_command,
+                remedies::update_command(self.parts.profile.follows_etcd_rules),
                 self.parts.files.path(SmallFile::Addresses).display()
             )
         };

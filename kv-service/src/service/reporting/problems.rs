@@ -87,7 +87,9 @@ fn storage_problem(raft: &raft_core::Status, remedies: &RemedyTexts) -> Option<P
         return corrupt(format!("{LOST_LOG_TAIL}, so the node can never vote again: {}", remedies.replace));
     }
     if raft.has_lost_snapshot() {
-        return corrupt(format!("its snapshot is corrupt or missing: {AWAIT_SNAPSHOT}"));
+        return corrupt(format!(
+            "its snapshot is corrupt or missing: {AWAIT_SNAPSHOT} (see kvd snapshot restore --help)"
+        ));
     }
     if let Some(index) = raft.first_hole {
         return corrupt(format!(
@@ -105,10 +107,11 @@ mod tests {
     use raft_core::storage::Recovered;
     use raft_core::{LogIndex, NodeId, Options, Raft, Time};
 
-    use super::{ProblemKind, RemedyTexts, storage_problem, to_node_problem};
+    use super::{ProblemKind, storage_problem, to_node_problem};
+    use crate::remedies;
 
     fn problem_message(raft: &raft_core::Status) -> Option<String> {
-        storage_problem(raft, RemedyTexts::KVD).map(|problem| problem.message)
+        storage_problem(raft, remedies::KVD).map(|problem| problem.message)
     }
 
     #[test]

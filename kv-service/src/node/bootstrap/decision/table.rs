@@ -5,13 +5,14 @@ use std::{env, fs};
 
 use raft_core::configuration::MemberRole;
 
-use super::tests::{node, responded, unreachable_peer};
+use super::tests::{CLUSTER_VERSION, node, responded, unreachable_peer};
 use super::*;
 use crate::node::bootstrap::Statement;
 
 const OLD: ClusterId = ClusterId(7);
 const NEW: ClusterId = ClusterId(8);
 const START: &str = "<!-- starts: begin -->\n";
+const HEADER_END: &str = "---|\n";
 const END: &str = "<!-- starts: end -->";
 
 #[derive(Clone, Copy, PartialEq)]
@@ -209,7 +210,7 @@ fn outcome(case: &Case, rules: Rules) -> &'static str {
     if matches!(stored, Stored::WithLearner | Stored::Outlived) {
         members[2].role = MemberRole::Learner;
     }
-    let members = Configuration::new(crate::CLUSTER_VERSION, members).unwrap();
+    let members = Configuration::new(CLUSTER_VERSION, members).unwrap();
     let outlived: &[_] =
         if matches!(stored, Stored::Outlived | Stored::OutlivedRestore) { &[NEW] } else { &[] };
     let decide = |directory| decide(Facts { rules, local, directory, responses, waited: LONE_FOUNDER_WAIT });
@@ -242,19 +243,19 @@ fn outcome(case: &Case, rules: Rules) -> &'static str {
 
 #[test]
 fn the_startup_table_in_the_manual_matches_the_decisions() {
-    let mut table =
-        "| data directory and flags | other nodes | `kvd run` | `kvd etcd` | `Replica` |\n".to_owned();
-    table += "|---|---|---|---|---|\n";
+    let mut table = String::new();
     for (directory, others, case) in
         new_node_cases().into_iter().chain(member_cases()).chain(restored_peer_cases())
     {
-        let [kvd, etcd, library] =
-            [Rules::KVD, Rules::ETCD, Rules::LIBRARY].map(|rules| outcome(&case, rules));
-        table += &format!("| {directory} | {others} | {kvd} | {etcd} | {library} |\n");
+        let columns = [Rules::fixed_name, Rules::added_first, Rules::any_name];
+        let outcomes = columns.map(|rules| outcome(&case, rules(CLUSTER_VERSION)));
+        table += &format!("| {directory} | {others} | {} |\n", outcomes.join(" | "));
     }
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/members-reference.md");
     let page = fs::read_to_string(path).unwrap();
-    let (start, end) = (page.find(START).unwrap() + START.len(), page.find(END).unwrap());
+    let header = page.find(START).unwrap();
+    let start = header + page[header..].find(HEADER_END).unwrap() + HEADER_END.len();
+    let end = page.find(END).unwrap();
     if env::var_os("KV_UPDATE_DOCS").is_some() {
         return fs::write(path, format!("{}{table}{}", &page[..start], &page[end..])).unwrap();
     }

@@ -3,9 +3,10 @@ use std::assert_matches;
 use raft_core::configuration::{ConfigurationError, MemberRole};
 
 use super::*;
-use crate::CLUSTER_VERSION;
 
 const LIST: [&str; 3] = ["a:1", "b:1", "c:1"];
+
+pub(super) const CLUSTER_VERSION: u32 = 8;
 
 pub(super) fn node(number: u64) -> Introduction {
     let at = usize::try_from(number - 1).unwrap();
@@ -33,7 +34,13 @@ pub(super) fn unreachable_peer() -> Contact {
 fn decide(local: &Introduction, contacts: &BTreeMap<String, Contact>) -> Decision {
     let responses = &Responses { contacts: contacts.clone(), ..Responses::default() };
     let directory = Directory::Identified { creates_at_once: false, caller: None };
-    super::decide(Facts { rules: Rules::KVD, local, directory, responses, waited: LONE_FOUNDER_WAIT })
+    super::decide(Facts {
+        rules: Rules::fixed_name(CLUSTER_VERSION),
+        local,
+        directory,
+        responses,
+        waited: LONE_FOUNDER_WAIT,
+    })
 }
 
 /// Returns the decision of node `local`. `others` holds the state of its connections to the other
@@ -199,6 +206,7 @@ fn one_reused_address_in_a_short_list_does_not_keep_a_member_from_starting() {
     let members = Configuration::new(CLUSTER_VERSION, (1..=3).map(|n| node(n).member()).collect()).unwrap();
     let directory = Directory::Member { members: Some(&members), is_superseded: false, outlived: &[] };
     let responses = &Responses { contacts, ..Responses::default() };
-    let facts = Facts { rules: Rules::KVD, local, directory, responses, waited: MEMBER_WAIT };
+    let facts =
+        Facts { rules: Rules::fixed_name(CLUSTER_VERSION), local, directory, responses, waited: MEMBER_WAIT };
     assert_eq!(super::decide(facts), Decision::Run(local.id));
 }

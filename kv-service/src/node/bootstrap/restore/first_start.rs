@@ -14,7 +14,7 @@ use crate::node::bootstrap::contacts::GREETING_INTERVAL;
 use crate::node::bootstrap::decision::LONE_FOUNDER_WAIT;
 use crate::node::bootstrap::introduction::Introduction;
 use crate::node::bootstrap::survivors::Superseded;
-use crate::node::bootstrap::{Origin, WaitLogger, WaitReasonSender};
+use crate::node::bootstrap::{WaitLogger, WaitReasonSender};
 use crate::node::data_dir::DataDirectory;
 use crate::node::remedies::RemedyTexts;
 
@@ -35,7 +35,7 @@ impl Lookout {
         let place =
             Place { local: Introduction::from_local(&announced), is_sole_voter: false, members: None };
         let listed: BTreeSet<_> = place.local.others().cloned().collect();
-        let mut logger = WaitLogger::new(wait_reason, remedies, Origin::Flags);
+        let mut logger = WaitLogger::new(wait_reason, remedies);
         let began = Instant::now();
         let turn = async {
             loop {

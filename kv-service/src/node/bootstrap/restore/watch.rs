@@ -15,7 +15,7 @@ use super::is_sole_voter;
 use super::rivals::{Answer, Lookout, Place, Survey, Verdict};
 use crate::node::bootstrap::contacts::GREETING_INTERVAL;
 use crate::node::bootstrap::introduction::Introduction;
-use crate::node::bootstrap::reason::{Origin, Reason, second_restore_message};
+use crate::node::bootstrap::reason::{Reason, second_restore_message};
 use crate::node::bootstrap::survivors::{POLL_INTERVAL, SecondCluster, Superseded};
 use crate::node::bootstrap::{WaitLogger, WaitReasonSender};
 use crate::node::data_dir::{SideFiles, SmallFile};
@@ -50,9 +50,9 @@ impl RestoreWatch {
         let mut logger = None;
         loop {
             let mut hold = |reason: &Reason| {
-                let new_logger = || WaitLogger::new(&wait_reason, remedies, Origin::Flags);
+                let new_logger = || WaitLogger::new(&wait_reason, remedies);
                 logger.get_or_insert_with(new_logger).log(reason.clone());
-                second_cluster.set_warning(reason.explain(remedies, Origin::Flags));
+                second_cluster.set_warning(reason.explain(remedies));
                 restore.update_admission(|admission| admission.is_held = true);
             };
             let place = self.place();
