@@ -127,7 +127,11 @@ pub(crate) fn anonymous_identity(name: &str) -> Local {
     Local { node_id, name: name.to_owned(), peer_address, client_address, cluster_id, join }
 }
 
-/// Whether `error` means that nothing responds at the node's address.
+/// Whether the `error` of a handshake with `address` means that no node runs there.
+pub(crate) async fn is_absent(connector: &dyn Connector, address: &str, error: &ConnectionError) -> bool {
+    is_unreachable(error) || is_proxy_without_backend(connector, address).await
+}
+
 pub(crate) fn is_unreachable(error: &ConnectionError) -> bool {
     match error {
         ConnectionError::HandshakeTimeout(_) | ConnectionError::Stalled(_) => true,

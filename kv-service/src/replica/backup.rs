@@ -125,8 +125,9 @@ pub async fn restore_backup(
              with an empty directory, and call add_member on the restored replica"
         )));
     }
-    let running =
-        recovery::running_replicas(options.replicas.iter(), extra).await.map_err(BackupError::Refused)?;
+    let running = recovery::running_replicas(options.replicas.iter(), extra)
+        .await
+        .map_err(|refusal| BackupError::Refused(refusal.to_string()))?;
     if let Some((address, _)) = running.iter().find(|(_, other)| other.cluster_id.is_some()) {
         return Err(BackupError::Refused(format!(
             "cannot restore while the replica at {address} belongs to a cluster: stop that replica and move its \

@@ -36,6 +36,7 @@ use super::protocol::{Difference, DigestRequest, Request, UPGRADE_MARK};
 use super::standing::Standing;
 use super::versions;
 use crate::node::calls::forward::Forwarder;
+use crate::node::catch_up::catch_up;
 use round::DigestResponse;
 pub(super) use round::Round;
 pub(super) use verdicts::Verdicts;
@@ -51,8 +52,6 @@ const DIGEST_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// How long the final round may delay shutdown.
 const SHUTDOWN_ROUND_TIMEOUT: Duration = Duration::from_millis(250);
-
-const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 const STARTUP_ROUND_ATTEMPTS: u32 = 3;
 
@@ -307,10 +306,7 @@ impl<M: StateMachine> Comparison<M> {
         self.check_replay(replay).await;
         let (interval, mut observed) = (self.interval?, self.node.observe());
         let (mut delay, mut startup_attempts) = (interval, 0..STARTUP_ROUND_ATTEMPTS);
-        while self.node.read_index().await.is_err() {
-            observed.has_changed().ok()?;
-            sleep(LEADER_POLL_INTERVAL).await;
-        }
+        catch_up(&self.node).await?;
         loop {
             if startup_attempts.next().is_none() {
                 self.verdicts.set_old_alarm(false);

@@ -127,7 +127,7 @@ pub use raft_core::types::{EntryId, LogIndex, NodeId, Term};
 pub use raft_net::connector::{Accepted, BoxStream, Connector, Listener};
 #[cfg(feature = "tls")]
 pub use raft_net::tls::TlsFiles;
-pub use recovery::{RecoverError, Survivor};
+pub use recovery::{RecoverError, RecoveryRefusal, Survivor};
 pub use session_client::SessionClient;
 pub use sessions::{SessionError, SessionId, Sessions};
 pub use start_error::StartError;

@@ -2,13 +2,14 @@
 //! [`raft_core::lone_survivor`].
 
 use std::fmt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::fs::StdFs;
-use raft_core::lone_survivor::{Recovery, Report, recover_alone};
+use raft_core::lone_survivor::{Recovery, RecoveryError, Report, recover_alone};
 use raft_core::storage::StoreError;
 use raft_net::connector::Connector;
 use raft_net::{ConnectionError, Dialer, Local, PeerStream};
@@ -24,7 +25,8 @@ use crate::node::calls::call_once;
 use crate::node::data_dir::{
     DataDirectory, Opened, Peers, Transition, error_sinks, generate_cluster_id, superseded_file,
 };
-use crate::node::network::{anonymous_identity, is_proxy_without_backend, is_unreachable};
+use crate::node::network::{anonymous_identity, is_absent};
+use crate::node::recovery_check::{Objection, Peer, check_peer};
 
 const SPLIT_BRAIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -35,12 +37,66 @@ pub enum RecoverError {
     /// The directory cannot be used, for example because its replica is still running.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    /// The recovery was rejected and had no effect. The message gives the cause and the fix.
+    /// The recovery was rejected and had no effect.
     #[error("recovery: nothing has changed: {0}")]
-    Refused(String),
+    Refused(RecoveryRefusal),
     /// The log could not be written. The recovery can be repeated.
     #[error("recovery: {0}; repair the disk, and repeat the recovery")]
     Write(#[source] StoreError),
+}
+
+/// Why a replica must not be recovered. Each message gives the cause and the fix.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum RecoveryRefusal {
+    /// No replica has run in this directory.
+    #[error("{} contains no replica data; check the path", .0.display())]
+    NoData(PathBuf),
+    /// The replica was outvoted. The text names the file that records it.
+    #[error("recover another replica, restore a backup, or remove the following file. Cause: {0}")]
+    WrongState(String),
+    /// The log in this directory cannot start a cluster.
+    #[error("{}: {}", .0.display(), .1)]
+    UnusableLog(PathBuf, RecoveryError),
+    /// This file records that another member was already recovered.
+    #[error(
+        "another member was already recovered as a new cluster. If that cluster is lost too, remove {}",
+        .0.display()
+    )]
+    Superseded(PathBuf),
+    /// The replica at this address was already recovered.
+    #[error(
+        "the replica at {0} was already recovered as a new cluster: move this replica's data directory aside, and add \
+         this replica to that cluster"
+    )]
+    AlreadyRecovered(String),
+    /// A member runs at this address.
+    #[error(
+        "the member at {0} is still running. If a majority can run, start this replica as before. Otherwise stop all \
+         members, and recover the one with the newest log"
+    )]
+    MemberRunning(String),
+    /// A process listens at a member's address, but does not identify itself.
+    #[error(
+        "cannot identify the process listening at {address} ({cause}). Stop that process or, if it is a replica that \
+         uses TLS, pass the TLS certificates"
+    )]
+    #[non_exhaustive]
+    UnknownProcess {
+        /// Where the process listens.
+        address: String,
+        /// Why the handshake failed.
+        cause: String,
+    },
+    /// The certificates cannot be used, so the other members cannot be asked.
+    #[error("{0}")]
+    Certificates(String),
+}
+
+impl From<RecoveryRefusal> for RecoverError {
+    fn from(refusal: RecoveryRefusal) -> Self {
+        Self::Refused(refusal)
+    }
 }
 
 /// A stopped replica that can continue as the only member of a new cluster. It keeps the directory locked.
@@ -61,18 +117,16 @@ impl Survivor {
     /// # Errors
     /// [`RecoverError`]
     pub async fn examine(options: &Options, extra: &ExtraOptions) -> Result<Self, RecoverError> {
-        let dir = options.dir.display();
+        let dir = &options.dir;
         if DataDirectory::identify(&StdFs, &options.dir)?.is_none() {
-            return Err(RecoverError::Refused(format!("{dir} contains no replica data; check the path")));
+            return Err(RecoveryRefusal::NoData(dir.clone()).into());
         }
         let directory = DataDirectory::lock(&options.dir)?;
         let (sinks, errors) = error_sinks();
         let mut opened = directory.open(&extra.log, &sinks, Peers::Unknown)?;
         if let Some(problem) = Verdicts::load(directory.side_files(), opened.node_id, extra, false).problem()
         {
-            return Err(RecoverError::Refused(format!(
-                "recover another replica, restore a backup, or remove the following file. Cause: {problem}"
-            )));
+            return Err(RecoveryRefusal::WrongState(problem).into());
         }
         // The lost majority may have elected leaders that this replica has never heard of.
         let state = &mut opened.recovered.hard_state;
@@ -83,7 +137,7 @@ impl Survivor {
             opened.newest_snapshot(),
             generate_cluster_id()?,
         )
-        .map_err(|reason| RecoverError::Refused(format!("{dir}: {reason}")))?;
+        .map_err(|reason| RecoveryRefusal::UnusableLog(dir.clone(), reason))?;
         // Preserve the member's note, which stores the application version.
         if let Some(members) =
             opened.configuration().filter(|members| !members.note(opened.node_id).is_empty())
@@ -94,25 +148,24 @@ impl Survivor {
         if let Some(old) = *old_cluster
             && directory.is_superseded(old)?
         {
-            return Err(RecoverError::Refused(format!(
-                "another member was already recovered as a new cluster. If that cluster is lost too, remove \
-                 {dir}/{}",
-                superseded_file(old)
-            )));
+            return Err(RecoveryRefusal::Superseded(dir.join(superseded_file(old))).into());
         }
         let addresses = dropped.iter().map(|member| &member.peer_address).chain(&options.replicas);
-        for (address, other) in running_replicas(addresses, extra).await.map_err(RecoverError::Refused)? {
-            if old_cluster.is_some_and(|old| other.statements.contains(&Statement::Ancestor(old))) {
-                return Err(RecoverError::Refused(format!(
-                    "the replica at {address} was already recovered as a new cluster: move this replica's data \
-                     directory aside, and add this replica to that cluster"
-                )));
-            }
-            if other.cluster_id.is_some() && other.cluster_id == *old_cluster {
-                return Err(RecoverError::Refused(format!(
-                    "the member at {address} is still running. If a majority can run, start this replica as before. \
-                     Otherwise stop all members, and recover the one with the newest log"
-                )));
+        for (address, other) in running_replicas(addresses, extra).await? {
+            // A greeting tells nothing about a member's log, so any running member is an objection.
+            let peer = Peer {
+                label: address.clone(),
+                id: other.id,
+                cluster_id: other.cluster_id,
+                ancestors: other.ancestors().collect(),
+                progress: None,
+            };
+            match check_peer(&peer, &recovery.report) {
+                None => {}
+                Some(Objection::AlreadyRecovered { .. }) => {
+                    return Err(RecoveryRefusal::AlreadyRecovered(address).into());
+                }
+                Some(_) => return Err(RecoveryRefusal::MemberRunning(address).into()),
             }
         }
         Ok(Self { opened, errors, recovery, directory })
@@ -167,18 +220,14 @@ async fn identify(
 pub(super) async fn running_replicas(
     addresses: impl Iterator<Item = &String>,
     extra: &ExtraOptions,
-) -> Result<Vec<(String, Introduction)>, String> {
-    let network = extra.network().map_err(|error| error.to_string())?;
+) -> Result<Vec<(String, Introduction)>, RecoveryRefusal> {
+    let network = extra.network().map_err(|error| RecoveryRefusal::Certificates(error.to_string()))?;
     let mut greetings = JoinSet::new();
     for address in addresses.cloned() {
         let connector = network.connector();
         greetings.spawn(async move {
             match identify(&*connector, "recovery", &address).await {
-                Err(error)
-                    if is_unreachable(&error) || is_proxy_without_backend(&*connector, &address).await =>
-                {
-                    None
-                }
+                Err(error) if is_absent(&*connector, &address, &error).await => None,
                 result => Some((address, result)),
             }
         });
@@ -187,12 +236,7 @@ pub(super) async fn running_replicas(
     for (address, greeting) in greetings.join_all().await.into_iter().flatten() {
         match greeting {
             Ok(other) => replicas.push((address, other)),
-            Err(error) => {
-                return Err(format!(
-                    "cannot identify the process listening at {address} ({error}). Stop that process or, if it \
-                     is a replica that uses TLS, pass the TLS certificates"
-                ));
-            }
+            Err(error) => return Err(RecoveryRefusal::UnknownProcess { address, cause: error.to_string() }),
         }
     }
     Ok(replicas)

@@ -1,7 +1,4 @@
-//! Decides whether a replica answers its callers, and whether it should lead.
-//!
-//! Invariant (never back in time): local reads wait until the replica has applied every entry that was committed when it
-//! started, which includes all that it showed before.
+//! Decides whether a replica answers its callers, and whether it should lead. Local reads wait until it has caught up.
 //!
 //! Invariant (a wrong state is silent): a replica that has failed its replay check, or that a majority of sound replicas has
 //! outvoted, serves no state and takes no command. It still votes, replicates and compares, so that it can be repaired.
@@ -22,9 +19,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::Replica;
 use super::protocol::Request;
 use crate::node::calls::forward::Forwarder;
+use crate::node::catch_up::catch_up;
 use crate::node::watched;
-
-const CATCH_UP_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How much longer applying may be stuck after a replica has given way for that reason. This doubles each time, because
 /// a leader task's long query looks like a database that hangs, and would otherwise be cancelled on every replica in turn.
@@ -98,13 +94,12 @@ impl Standing {
 
     /// Notes the first catch-up. From then on, hands leadership to a fitter voter whenever there is one.
     pub(super) async fn run<M: StateMachine>(self, node: NodeHandle<M>, forwarder: Forwarder) {
-        let catch_up = async {
-            while node.read_index().await.is_err() {
-                sleep(CATCH_UP_INTERVAL).await;
+        let note_catch_up = async {
+            if catch_up(&node).await.is_some() {
+                self.update(|facts| facts.has_caught_up = true);
             }
-            self.update(|facts| facts.has_caught_up = true);
         };
-        tokio::join!(catch_up, self.give_way(&node, &forwarder));
+        tokio::join!(note_catch_up, self.give_way(&node, &forwarder));
     }
 
     async fn give_way<M: StateMachine>(&self, node: &NodeHandle<M>, forwarder: &Forwarder) {

@@ -10,14 +10,13 @@ use kv_client::protocol::NodeStatus;
 use kv_client::{Client, NodeError, Options, Problem};
 use raft_core::configuration::Configuration;
 use raft_core::lone_survivor::Report;
-use raft_core::types::NodeId;
+use raft_core::types::{ClusterId, EntryId, LogIndex, Term};
 use raft_net::Dialer;
 use raft_net::connector::Connector;
 
 use crate::node::Address;
-use crate::node::network::{
-    anonymous_identity, is_proxy_without_backend, is_tls_handshake_error, is_unreachable,
-};
+use crate::node::network::{anonymous_identity, is_absent, is_proxy_without_backend, is_tls_handshake_error};
+use crate::node::recovery_check::{LogEnd, Objection, Peer, Progress, check_peer, check_together};
 use crate::service::{StatusMessage, query_status};
 
 /// Timeout per member. Allows for four round trips to a distant member, so that it is not mistaken for a lost one.
@@ -109,6 +108,23 @@ pub enum Alive {
     },
 }
 
+impl From<Objection> for Alive {
+    fn from(objection: Objection) -> Self {
+        match objection {
+            Objection::AlreadyRecovered { by, cluster_id } => {
+                Self::WentOn { by, cluster_id: cluster_id.to_string() }
+            }
+            Objection::Running { by } => {
+                Self::Unclear { address: by, problem: "it reports no log".to_owned() }
+            }
+            Objection::Removed { by } => Self::Unlisted { by },
+            Objection::HasLeader { by, leader } => Self::Led { by, leader: leader.to_string() },
+            Objection::Majority { voters } => Self::Majority { voters },
+            Objection::NewerLog { by, last_index } => Self::NewerLog { by, last_index: last_index.0 },
+        }
+    }
+}
+
 /// Queries every member that the recovery would remove. Also queries the `listed` peer addresses, in case members have
 /// moved.
 pub(super) async fn check_members(
@@ -125,48 +141,44 @@ pub(super) async fn check_members(
         members.chain(listed.iter().filter(is_new).map(|address| (address.to_string(), String::new())));
     let mut queries: FuturesUnordered<_> =
         addresses.map(|(peer, client)| fetch_status(Arc::clone(connector), peer, client)).collect();
-    let old_cluster = report.old_cluster.map(|old| old.to_string());
-    let mut responses = Vec::new();
+    let mut peers = Vec::new();
     while let Some(response) = queries.next().await {
-        let Some(other) = response? else { continue };
-        check_status(&other.status, report).map_or(Ok(()), Err)?;
-        if other.status.cluster_id == old_cluster {
-            responses.push(other);
+        let Some(peer) = response?.as_ref().and_then(to_peer) else { continue };
+        if let Some(objection) = check_peer(&peer, report) {
+            return Err(objection.into());
         }
+        peers.push(peer);
     }
-    let objection = configuration.and_then(|members| check_majority(members, report, &responses));
-    objection
-        .or_else(|| responses.iter().find_map(|other| check_newer_log(other, report)))
-        .map_or(Ok(()), Err)
+    check_together(&peers, report, configuration).map_or(Ok(()), |objection| Err(objection.into()))
 }
 
-/// Returns an objection if this node and the responding voters together could elect a leader.
-fn check_majority(members: &Configuration, report: &Report, responses: &[StatusMessage]) -> Option<Alive> {
-    let can_vote = |id: NodeId| {
-        id == report.survivor.id
-            || responses.iter().any(|other| other.status.node_id == id.to_string() && other.can_vote())
-    };
-    let voters =
-        members.members().iter().filter(|member| members.quorum().contains(member.id) && can_vote(member.id));
-    // If this node alone is a quorum, recovering it cannot cause split brain.
-    let needs_others = !members.quorum().agrees(|id| id == report.survivor.id);
-    (needs_others && members.quorum().agrees(can_vote))
-        .then(|| Alive::Majority { voters: voters.map(|member| member.name.clone()).collect() })
-}
-
-/// Returns an objection if `other` is a voter with a usable log that is more up to date. `[Raft §5.4.1]`
-fn check_newer_log(other: &StatusMessage, report: &Report) -> Option<Alive> {
-    let NodeStatus { log, members, node_id, .. } = &other.status;
-    let is_voter = members.iter().any(|member| member.node_id == *node_id && member.voter);
-    let is_newer = match &other.fitness {
+/// Returns `None` if the status has no valid node id.
+fn to_peer(message: &StatusMessage) -> Option<Peer> {
+    let status = &message.status;
+    let last_index = LogIndex(status.log.last_index);
+    let log_end = match &message.fitness {
         Some(fitness) => {
-            fitness.is_usable
-                && (fitness.last_term, log.last_index) > (report.last.term.0, report.last.index.0)
+            fitness.is_usable.then(|| LogEnd::At(EntryId::new(Term(fitness.last_term), last_index)))
         }
-        // The client port does not report the term of their last entry.
-        None => other.can_vote() && log.commit_index > report.last.index.0,
+        // The client port does not report the term of the last entry.
+        None => message.can_vote().then_some(LogEnd::AtIndex(last_index)),
     };
-    (is_voter && is_newer).then(|| Alive::NewerLog { by: label(&other.status), last_index: log.last_index })
+    let is_voter = status.members.iter().any(|member| member.node_id == status.node_id && member.voter);
+    let progress = Progress {
+        leader: status.leader_id.as_ref().and_then(|id| id.parse().ok()),
+        members: status.members.iter().filter_map(|member| member.node_id.parse().ok()).collect(),
+        commit_index: LogIndex(status.log.commit_index),
+        can_vote: message.can_vote(),
+        usable_log: log_end.filter(|_| is_voter),
+    };
+    let cluster_id = |text: &String| u128::from_str_radix(text, 16).ok().map(ClusterId);
+    Some(Peer {
+        label: label(status),
+        id: status.node_id.parse().ok()?,
+        cluster_id: status.cluster_id.as_ref().and_then(cluster_id),
+        ancestors: status.ancestors.iter().filter_map(cluster_id).collect(),
+        progress: Some(progress),
+    })
 }
 
 fn label(status: &NodeStatus) -> String {
@@ -186,7 +198,7 @@ async fn fetch_status(
             Some(status) => return Ok(Some(status)),
             None => Some("the status request failed".to_owned()),
         },
-        Err(error) if is_unreachable(&error) || is_proxy_without_backend(&*connector, &peer).await => None,
+        Err(error) if is_absent(&*connector, &peer, &error).await => None,
         Err(error) => Some(error.to_string()),
     };
     let peer_result = problem.map_or(Ok(None), |problem| Err(Alive::Unclear { address: peer, problem }));
@@ -221,40 +233,20 @@ fn is_no_response(problem: &Problem) -> bool {
     }
 }
 
-/// Returns an objection if `other` shows that the cluster was already recovered, has removed the survivor (the node
-/// being recovered), or has another leader. Ignores nodes in an unrelated cluster or in no cluster.
-fn check_status(other: &NodeStatus, report: &Report) -> Option<Alive> {
-    let by = label(other);
-    let (survivor_id, old) = (report.survivor.id.to_string(), report.old_cluster?.to_string());
-    let cluster_id = other.cluster_id.clone()?;
-    if other.ancestors.contains(&old) {
-        return Some(Alive::WentOn { by, cluster_id });
-    }
-    if cluster_id != old {
-        return None;
-    }
-    // The other node's member list is trusted only if its log is up to date. An old list may date
-    // from before the survivor joined.
-    let is_current = other.log.commit_index >= report.last.index.0;
-    if is_current && !other.members.iter().any(|member| member.node_id == survivor_id) {
-        return Some(Alive::Unlisted { by });
-    }
-    let leader = other.leader_id.clone().filter(|leader| *leader != survivor_id)?;
-    Some(Alive::Led { by, leader })
-}
-
 #[cfg(test)]
 mod tests {
     use std::assert_matches;
 
     use kv_client::protocol::MemberStatus;
     use raft_core::configuration::{Member, MemberRole};
-    use raft_core::types::{ClusterId, EntryId, LogIndex, Term};
+    use raft_core::types::NodeId;
 
     use super::*;
     use crate::service::Fitness;
 
     const SURVIVOR_ID: &str = "0000000000000001";
+    const OTHER_ID: &str = "0000000000000002";
+    const THIRD_ID: &str = "0000000000000003";
 
     /// Creates the report of a survivor whose last entry has the index 7.
     fn report() -> Report {
@@ -284,13 +276,21 @@ mod tests {
         status.leader_id = leader.map(str::to_owned);
         let member = |id: &&str| MemberStatus { node_id: (*id).to_owned(), ..MemberStatus::default() };
         status.members = members.iter().map(member).collect();
-        check_status(&status, &report())
+        status.node_id = OTHER_ID.to_owned();
+        let peer = to_peer(&StatusMessage { status, fitness: None, watched_from: None }).unwrap();
+        check_peer(&peer, &report()).map(Alive::from)
+    }
+
+    fn objection_of_all(responses: &[StatusMessage], members: Option<&Configuration>) -> Option<Objection> {
+        let peers: Vec<_> = responses.iter().map(|response| to_peer(response).unwrap()).collect();
+        check_together(&peers, &report(), members)
     }
 
     fn voter(id: u64, (last_term, last_index): (u64, u64), is_usable: bool) -> StatusMessage {
         let node_id = NodeId::new(id).unwrap().to_string();
         let members = vec![MemberStatus { node_id: node_id.clone(), voter: true, ..MemberStatus::default() }];
         let mut status = NodeStatus { node_id, members, ..NodeStatus::default() };
+        status.cluster_id = Some(ClusterId(7).to_string());
         status.log.last_index = last_index;
         StatusMessage {
             watched_from: None,
@@ -305,7 +305,7 @@ mod tests {
             let member =
                 |id| Member { id: NodeId::new(id).unwrap(), name: format!("n{id}"), ..report().survivor };
             let members = Configuration::new(1, (1..=count).map(member).collect()).unwrap();
-            check_majority(&members, &report(), responses).is_some()
+            objection_of_all(responses, Some(&members)).is_some()
         };
         let healthy = |id| voter(id, (2, 7), true);
         assert!(has_majority(3, &[healthy(2)]) && has_majority(5, &[healthy(2), healthy(3)]));
@@ -317,20 +317,20 @@ mod tests {
     #[test]
     fn a_log_is_newer_by_its_last_term_and_then_by_its_length() {
         for (last, is_newer) in [((2, 8), true), ((3, 5), true), ((2, 7), false), ((1, 9), false)] {
-            assert_eq!(check_newer_log(&voter(2, last, true), &report()).is_some(), is_newer, "{last:?}");
-            assert_eq!(check_newer_log(&voter(2, last, false), &report()), None);
+            assert_eq!(objection_of_all(&[voter(2, last, true)], None).is_some(), is_newer, "{last:?}");
+            assert_eq!(objection_of_all(&[voter(2, last, false)], None), None);
         }
         let mut learner = voter(2, (3, 9), true);
         learner.status.members[0].voter = false;
-        assert_eq!(check_newer_log(&learner, &report()), None);
+        assert_eq!(objection_of_all(&[learner], None), None);
     }
 
     #[test]
     fn only_an_up_to_date_node_can_prove_that_the_survivor_was_removed() {
-        assert_matches!(verdict(7, &["2", "3"], Some("2")), Some(Alive::Unlisted { .. }));
-        assert_matches!(verdict(6, &["2", "3"], Some("2")), Some(Alive::Led { .. }));
+        assert_matches!(verdict(7, &[OTHER_ID, THIRD_ID], Some(OTHER_ID)), Some(Alive::Unlisted { .. }));
+        assert_matches!(verdict(6, &[OTHER_ID, THIRD_ID], Some(OTHER_ID)), Some(Alive::Led { .. }));
         assert_eq!(verdict(0, &[], None), None, "a new node knows no members yet");
-        assert_matches!(verdict(7, &[SURVIVOR_ID, "2"], Some("2")), Some(Alive::Led { .. }));
-        assert_eq!(verdict(7, &[SURVIVOR_ID, "2"], Some(SURVIVOR_ID)), None);
+        assert_matches!(verdict(7, &[SURVIVOR_ID, OTHER_ID], Some(OTHER_ID)), Some(Alive::Led { .. }));
+        assert_eq!(verdict(7, &[SURVIVOR_ID, OTHER_ID], Some(SURVIVOR_ID)), None);
     }
 }

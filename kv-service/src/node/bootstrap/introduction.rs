@@ -147,8 +147,16 @@ impl Introduction {
         matches!(self.token(), Some(Statement::Token(quoted)) if quoted.starts_with("\"etcd "))
     }
 
+    /// The clusters that the node was recovered from.
+    pub(crate) fn ancestors(&self) -> impl Iterator<Item = ClusterId> {
+        self.statements.iter().filter_map(|statement| match statement {
+            Statement::Ancestor(cluster_id) => Some(*cluster_id),
+            _ => None,
+        })
+    }
+
     pub(crate) fn was_recovered_from(&self, cluster_id: ClusterId) -> bool {
-        self.statements.contains(&Statement::Ancestor(cluster_id))
+        self.ancestors().any(|ancestor| ancestor == cluster_id)
     }
 
     /// The cluster of the node's data. A restored node names it only in a statement until it runs.

@@ -8,6 +8,7 @@ use raft_core::configuration::Configuration;
 use raft_core::types::{LogIndex, NodeId};
 use serde::{Serialize, Serializer};
 
+use crate::node::outvoting::{Ballot, Verdict, judge};
 use crate::replica::fingerprint::Fingerprint;
 use crate::replica::protocol::{Difference, DigestRequest};
 
@@ -117,18 +118,14 @@ impl Round {
     /// Whether a trusted majority has another state than this member. Returns `None` if the round proves neither that, nor
     /// the opposite.
     pub(super) fn outvotes(&self, member: NodeId) -> Option<bool> {
-        let own = self.fingerprint(member)?;
-        let has_state = |id, state| self.fingerprint(id).is_some_and(|found| !found.differs_from(state));
-        let vouches = |id, state| has_state(id, state) && self.responses[&id].is_trusted;
-        let quorum = self.members.quorum();
-        let states = || self.responses.values().filter_map(|response| response.fingerprint);
-        if let Some(state) = states().find(|state| quorum.agrees(|id| vouches(id, *state))) {
-            return Some(own.differs_from(state));
+        let mut ballots = BTreeMap::new();
+        for (id, response) in &self.responses {
+            if let Some(state) = response.fingerprint {
+                ballots.insert(*id, Ballot { state, is_trusted: response.is_trusted });
+            }
         }
-        // An outvoted member's own vote does not count against a trusted voter, or a faulty binary would win by spreading.
-        let is_disputed = states()
-            .any(|state| state.differs_from(own) && quorum.voters().into_iter().any(|id| vouches(id, state)));
-        (!is_disputed && quorum.agrees(|id| has_state(id, own))).then_some(false)
+        let verdict = judge(member, &self.members, &ballots, |one, other| !one.differs_from(other))?;
+        Some(verdict != Verdict::Confirmed)
     }
 
     /// The agreed fingerprint, if a majority returned a digest and all digests match.

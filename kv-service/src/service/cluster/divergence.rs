@@ -1,8 +1,7 @@
 //! Detects divergence by comparing this node's state hash with the other members' hashes at the same log index.
 //!
-//! Invariant (only the odd one stops): a node stops serving keys only if a majority of the voters agree on a hash and
-//! its own differs. Every node, including the leader, decides this for itself. Without such a majority, nodes only
-//! report the difference.
+//! A node that is outvoted stops serving keys. Every node, including the leader, decides this for itself. Without a
+//! majority for one hash, nodes only report the difference.
 //!
 //! A diverged node's `CORRUPT` alarm is not replicated, because older releases would apply it to all members.
 
@@ -18,6 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::limits::guards::{DIVERGENCE_BACKOFF, FIRST_HASH_CHECK_DELAY, HASH_CHECK_INTERVAL};
 use crate::node::data_dir::SmallFile;
+use crate::node::outvoting::{self, Ballot};
 use crate::service::peers::PeerRequest;
 use crate::service::{Parts, Service, StatusMessage};
 use crate::store::{Alarm, AlarmKind};
@@ -206,15 +206,12 @@ impl<'a> Hashes<'a> {
     /// Compares a member with the majority, at the newest entry for which both have a hash.
     fn verdict(&self, member: NodeId, members: &Configuration) -> Option<Verdict> {
         self.0.iter().rev().find_map(|(&index, hashes)| {
-            let member_hash = hashes.get(&member)?;
-            let agreed =
-                hashes.values().find(|hash| members.quorum().agrees(|id| hashes.get(&id) == Some(hash)))?;
-            if member_hash == agreed {
-                return Some(Verdict::Agrees { index });
-            }
-            let mut majority = members.quorum().voters();
-            majority.retain(|id| hashes.get(id) == Some(agreed));
-            Some(Verdict::Differs { index, majority })
+            let ballots =
+                hashes.iter().map(|(id, hash)| (*id, Ballot { state: *hash, is_trusted: true })).collect();
+            Some(match outvoting::judge(member, members, &ballots, |one, other| one == other)? {
+                outvoting::Verdict::Confirmed => Verdict::Agrees { index },
+                outvoting::Verdict::Outvoted { majority } => Verdict::Differs { index, majority },
+            })
         })
     }
 }

@@ -1,14 +1,11 @@
 //! The node's lifecycle: one state that decides whether clients get keys from this node.
 //!
-//! Invariant (never back in time): a node is [`Lifecycle::Joining`] until it has applied every entry that was committed
-//! when it started. Those include all that it served before, so the revision of its reads never falls.
-//!
+//! A node is [`Lifecycle::Joining`] until it has caught up, so that the revision of its reads never falls.
 //! A running node that loses its leader stays [`Lifecycle::Serving`], because its local reads and open watches go on.
 
 use kv_client::protocol::{Reason, Refusal};
-use tokio::time::sleep;
 
-use crate::limits::FAILED_STEP_BACKOFF;
+use crate::node::catch_up::catch_up;
 use crate::service::{Condition, Service};
 
 /// Whether the node can serve keys, or why not.
@@ -95,12 +92,8 @@ impl Service {
     }
 
     async fn catch_up_once(&self) {
-        let mut observed = self.observe();
-        while observed.wait_for(|observation| observation.leader.is_some()).await.is_ok() {
-            if self.catch_up().await.is_ok() || observed.has_changed().is_err() {
-                return;
-            }
-            sleep(FAILED_STEP_BACKOFF).await;
+        if catch_up(&self.parts.node).await.is_some() {
+            self.health().update(|condition| condition.has_caught_up = true);
         }
     }
 
