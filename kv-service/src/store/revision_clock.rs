@@ -1,9 +1,14 @@
-//! Derives the first revision of a restored or recovered cluster from the time. With a fixed bump, two clusters that
-//! start from the same data would use the same revisions.
+//! Chooses the first revision of a restored or recovered cluster.
 //!
-//! The *revision clock* ticks 100,000 times a second since the start of 2026. No cluster sustains that many revisions, so
-//! its revision stays behind the clock, and a cluster that starts later passes it. Until 2057 the clock has at most 14
-//! digits, which is all that Lua prints of a number. Revisions that have more digits follow the microseconds since 1970.
+//! Clients use revisions as fencing tokens, so a new cluster must start above every revision that they have seen. Its data
+//! does not tell which those are: a backup at revision 500 may come from a cluster that went on to 9,000, and may already
+//! have been restored once. A fixed bump fails on that second restore, which would repeat the first one's revisions.
+//!
+//! Only the time is common to all these clusters. So each starts at the *revision clock*, which ticks 100,000 times a second
+//! since the start of 2026. No cluster sustains that rate, so it falls behind the clock, and any later cluster starts above it.
+//!
+//! Until 2057 the clock has at most 14 digits, which is all that Lua prints of a number. A store whose revision is already
+//! longer follows the microseconds since 1970 instead.
 
 use serde::{Deserialize, Serialize};
 

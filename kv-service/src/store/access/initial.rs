@@ -1,7 +1,10 @@
-//! The changes that make a cluster match `initial-root-hash`: authentication is enabled, and `root` has a password.
+//! Makes a cluster match `initial-root-hash`: authentication is enabled, and `root` has a password.
 //!
-//! The steps are ordinary changes, which follow from the current users alone. So a new leader continues where another one
-//! stopped, and applying an entry never depends on a node's settings.
+//! The setting is in a node's config file, but users are replicated. If applying an entry depended on that file, nodes
+//! with different files would diverge. And the cluster may already have any users, for example after a restore.
+//!
+//! So the leader looks at the current users, and proposes the next missing step as an ordinary change: add `root`, set its
+//! password, grant its role, enable authentication. A new leader thus continues where another one stopped.
 
 use kv_client::command::{AccessChange, PasswordHash, ROOT};
 
