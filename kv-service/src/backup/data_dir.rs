@@ -253,7 +253,7 @@ mod tests {
 
     use super::*;
     use crate::node::data_dir::{DataDirectory, Peers, error_sinks};
-    use crate::store::tests::next_block;
+    use crate::store::testing::next_block;
 
     /// Creates a data directory whose log has three puts in term 1, and whose snapshot ends at index 2 in `term`.
     fn directory(term: u64) -> tempfile::TempDir {

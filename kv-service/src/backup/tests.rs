@@ -11,8 +11,8 @@ use sha2::{Digest, Sha256};
 use super::*;
 use crate::backup::etcd::bbolt::checksum;
 use crate::backup::format::write;
-use crate::store::tests::samples::stores;
-use crate::store::tests::{apply_at, snapshot};
+use crate::store::testing::samples::stores;
+use crate::store::testing::{apply_at, snapshot};
 use crate::store::{Store, bcrypt};
 
 const PAGE_BYTES: usize = 4096;

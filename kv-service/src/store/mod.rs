@@ -55,7 +55,7 @@ mod entry;
 pub(crate) mod export;
 mod footprint;
 pub(crate) mod format_0;
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, fuzzing, feature = "testing"))]
 pub(crate) mod fuzz;
 mod hash;
 mod housekeeping;
@@ -71,8 +71,10 @@ mod role_gauges;
 mod sessions;
 mod snapshot;
 mod state;
+#[cfg(any(test, feature = "testing"))]
+pub(crate) mod testing;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 pub(crate) mod token;
 mod transaction;
 pub(crate) mod wall_clock;

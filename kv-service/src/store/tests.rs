@@ -4,7 +4,6 @@ mod costs;
 mod memory;
 mod random_logs;
 mod reading;
-pub(crate) mod samples;
 mod sessions;
 mod snapshots;
 mod version_2;
@@ -21,104 +20,8 @@ use raft_core::block::{Block, BlockBuilder, EntryKind};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{LogIndex, Term};
 
+use super::testing::*;
 use super::{Access, Applied, CHECKPOINT_INTERVAL, CHECKPOINTS_KEPT, Store, StoreError};
-
-/// An entry without an index.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Entry {
-    kind: EntryKind,
-    payload: Vec<u8>,
-}
-
-impl Entry {
-    fn command(tag: Option<SessionTag>, cluster_time_micros: u64, command: &Command<'_>) -> Self {
-        let mut payload = Envelope { tag, cluster_time_micros, ..Envelope::default() }.to_bytes().to_vec();
-        command.encode(&mut payload).unwrap();
-        Self { kind: EntryKind::Normal, payload }
-    }
-
-    fn no_op() -> Self {
-        Self { kind: EntryKind::NoOp, payload: Vec::new() }
-    }
-}
-
-fn block(first: u64, entries: &[Entry]) -> Block {
-    let mut builder = BlockBuilder::new();
-    for entry in entries {
-        builder.push(entry.kind, &[&entry.payload]);
-    }
-    builder.finish(LogIndex(first), Term(1)).unwrap()
-}
-
-/// Applies `entries` as one block.
-fn apply_all(store: &mut Store, entries: &[Entry]) -> Vec<Applied> {
-    let mut replies = Vec::new();
-    if !entries.is_empty() {
-        let block = block(store.stats().applied_index.next().0, entries);
-        store.apply(&[block], &mut replies).unwrap();
-    }
-    replies
-}
-
-fn apply_entry(store: &mut Store, entry: Entry) -> Applied {
-    apply_all(store, &[entry]).remove(0)
-}
-
-/// Applies one command without a session.
-fn apply(store: &mut Store, command: &Command<'_>) -> Outcome {
-    apply_at(store, 0, command)
-}
-
-/// Applies one command without a session, in term 1, at this cluster time in microseconds.
-pub(crate) fn apply_at(store: &mut Store, time: u64, command: &Command<'_>) -> Outcome {
-    apply_entry(store, Entry::command(None, time, command)).outcome
-}
-
-/// Builds a block of `commands` that starts at the store's next log index, without applying it.
-pub(crate) fn next_block(store: &Store, commands: &[Command<'_>]) -> Block {
-    let entries: Vec<_> = commands.iter().map(|command| Entry::command(None, 0, command)).collect();
-    block(store.stats().applied_index.next().0, &entries)
-}
-
-/// Returns an empty store at cluster version 2.
-pub(crate) fn store_of_version_2() -> Store {
-    let mut store = Store::new();
-    store.state.cluster_version = 2;
-    store
-}
-
-/// Returns an `Access` with a single user, and the id of that user.
-pub(crate) fn access_with_user(name: &str) -> (Access, UserId) {
-    let (mut access, mut secret) = (Access::default(), [0; 32]);
-    secret[..name.len()].copy_from_slice(name.as_bytes());
-    let user = AccessChange::AddUser { name: name.to_owned(), password: None };
-    access.change(5, &secret, &user).unwrap();
-    (access, UserId(5))
-}
-
-fn single_op(operation: Operation<'_>) -> Command<'_> {
-    Command::Transaction(Transaction::of(operation))
-}
-
-fn put<'a>(key: &'a [u8], value: &'a [u8]) -> Command<'a> {
-    single_op(Operation::put(key, value))
-}
-
-fn value(store: &Store, key: &[u8]) -> Option<Vec<u8>> {
-    store.get(key).map(|found| found.value.to_vec())
-}
-
-pub(crate) fn snapshot(store: &Store) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    store.freeze().write_to(&mut bytes).unwrap();
-    bytes
-}
-
-fn restored(snapshot: &[u8]) -> Store {
-    let mut store = Store::new();
-    store.restore(&mut &snapshot[..]).unwrap();
-    store
-}
 
 #[test]
 fn batching_does_not_change_the_results_in_a_large_store() {

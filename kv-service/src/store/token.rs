@@ -50,7 +50,7 @@ fn signing_input(access: &Access, user: UserId, issued: Option<u64>) -> Option<V
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::tests::access_with_user;
+    use crate::store::testing::access_with_user;
 
     #[test]
     fn the_time_of_a_token_can_be_neither_changed_nor_removed() {

@@ -402,7 +402,7 @@ mod tests {
 
     use super::password::DUMMY_HASH;
     use super::*;
-    use crate::store::tests::access_with_user;
+    use crate::store::testing::access_with_user;
 
     #[tokio::test]
     async fn only_a_valid_login_overtakes_guesses_with_unknown_names() {

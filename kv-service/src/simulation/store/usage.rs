@@ -15,7 +15,7 @@ use raft_core::testing::dice::Dice;
 use raft_core::types::Term;
 
 use super::{on_all_cores, seeds};
-use crate::store::tests::snapshot;
+use crate::store::testing::snapshot;
 use crate::store::{Activity, KEY_OVERHEAD_BYTES, Store, VERSION_3, VERSION_7};
 
 const NAMES: [&str; 3] = ["ann", "bob", "cat"];

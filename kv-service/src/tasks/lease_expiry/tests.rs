@@ -3,7 +3,7 @@ use raft_core::state_machine::StateMachine;
 
 use super::Renewal::{RetryLater, Unknown};
 use super::*;
-use crate::store::tests::{apply_at, next_block};
+use crate::store::testing::{apply_at, next_block};
 
 const DONE: Renewal = Renewal::Done { ttl_ms: 1000 };
 

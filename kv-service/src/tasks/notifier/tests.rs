@@ -1,7 +1,7 @@
 use kv_client::command::{Command, Operation, Transaction};
 
 use super::*;
-use crate::store::tests::{apply_at, store_of_version_2};
+use crate::store::testing::{apply_at, store_of_version_2};
 
 fn put(store: &mut Store, key: &[u8]) {
     apply_at(store, 0, &Command::Transaction(Transaction::of(Operation::put(key, b""))));

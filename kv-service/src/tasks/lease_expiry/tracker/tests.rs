@@ -1,5 +1,5 @@
 use super::*;
-use crate::store::tests::apply_at;
+use crate::store::testing::apply_at;
 
 const TERM: Term = Term(1);
 const SECOND: u64 = 1_000_000;
