@@ -13,6 +13,7 @@ case "$CARGO_PKG_NAME $CARGO_CRATE_NAME $kind" in
     "kv-service kvd program" | "kv-service chaos program") exec "$@" ;;
     # The simulations.
     "raft-core sim program" | "raft-core explore program" | "kv-service kv_service tests") exec "$@" ;;
+    "kv-service-replica kv_service_replica tests" | "kv-service-store kv_service_store tests") exec "$@" ;;
     # The enumeration of crash states. Below level 2, a target calls the unoptimised copies of generic functions
     # that its dependencies contain.
     "raft-log it tests") exec "$@" -C opt-level=2 ;;

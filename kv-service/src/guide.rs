@@ -15,7 +15,7 @@
 //!
 // The pages are symlinks into the repository's `docs`, which `cargo package` replaces with copies. Rustdoc uses the first
 // definition of a link, so the definitions in this file replace the pages' own.
-#![doc = include_str!("../../docs/library.md")]
+#![doc = include_str!("../docs/library.md")]
 //!
 //! ## Elsewhere in the repository
 //!
@@ -42,5 +42,5 @@ pub mod database {
     //! [log]: crate::replica::guide#large-states
     //! [on_disk]: crate::replica::guide#elsewhere-in-the-repository
     //!
-    #![doc = include_str!("../../docs/library-database.md")]
+    #![doc = include_str!("../docs/library-database.md")]
 }

@@ -38,7 +38,6 @@ mod limits;
 mod membership;
 #[cfg(feature = "server")]
 mod memory;
-mod node;
 #[cfg(feature = "server")]
 mod remedies;
 pub mod replica;
@@ -52,14 +51,17 @@ mod service;
 #[cfg(feature = "server")]
 mod simulation;
 #[cfg(feature = "server")]
-pub mod store;
-#[cfg(feature = "server")]
 mod takeover;
 #[cfg(feature = "server")]
 mod tasks;
 #[cfg(feature = "server")]
 mod tools;
 
+#[cfg(feature = "server")]
+use kv_service_node as node;
+#[cfg(feature = "server")]
+#[doc(inline)]
+pub use kv_service_store as store;
 #[cfg(feature = "server")]
 pub use tools::{inspect, recover};
 

@@ -76,8 +76,9 @@ impl TestBuild {
 
     /// Creates a `cargo test` command that builds at least `crates`. An empty list means all crates.
     pub(crate) fn cargo_test(self, crates: &[String]) -> Command {
-        let is_raft_only = !crates.is_empty() && crates.iter().all(|name| name.starts_with("raft-"));
-        if !is_raft_only || matches!(self, Self::Optimised) {
+        let needs_no_binary = |name: &String| name.starts_with("raft-") || name.starts_with("kv-service-");
+        let is_library_only = !crates.is_empty() && crates.iter().all(needs_no_binary);
+        if !is_library_only || matches!(self, Self::Optimised) {
             return self.cargo("test");
         }
         let mut cargo = workspace::cargo(["test", "--all-features", "--profile", "quick"]);

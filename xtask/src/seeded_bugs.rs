@@ -14,8 +14,13 @@ pub(crate) use planting::plant;
 /// The crates whose seeded bugs must be detected by the Raft simulator.
 pub(crate) const RAFT_CRATES: [&str; 3] = ["raft-core", "raft-log", "raft-snapshot"];
 
-/// The crates whose seeded bugs must be detected by the full-node simulation, or by the fault test of `Replica`.
-pub(crate) const SERVICE_CRATES: [&str; 2] = ["kv-service", "raft-net"];
+/// The directories of the crates whose seeded bugs must be detected by the full-node simulation, or by the fault test of
+/// `Replica`.
+pub(crate) const SERVICE_CRATES: [&str; 5] =
+    ["kv-service", "kv-service/node", REPLICA_CRATE, "kv-service/store", "raft-net"];
+
+/// The full-node simulation does not run this crate.
+const REPLICA_CRATE: &str = "kv-service/replica";
 
 /// Path of a crate's catalogue, relative to the workspace root.
 pub(crate) fn catalogue_path(name: &str) -> String {
@@ -37,11 +42,6 @@ pub(crate) struct Bug {
 }
 
 impl Bug {
-    /// Whether the bug is in the module `replica`, which the full-node simulation does not run.
-    pub(crate) fn is_in_replica(&self) -> bool {
-        self.edits.iter().all(|edit| edit.file.starts_with("replica/"))
-    }
-
     /// Whether the bug is in the module `rollback`, whose planner has an exhaustive test.
     pub(crate) fn is_in_rollback(&self) -> bool {
         self.edits.iter().all(|edit| edit.file.starts_with("rollback/"))

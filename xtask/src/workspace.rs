@@ -78,6 +78,13 @@ pub(crate) struct Package {
     pub(crate) features: BTreeMap<String, Vec<String>>,
 }
 
+impl Package {
+    /// Where the crate belongs, relative to the workspace root. The layers of kv-service are inside its directory.
+    pub(crate) fn directory(&self) -> String {
+        self.name.replace("kv-service-", "kv-service/")
+    }
+}
+
 /// One declared dependency.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Dependency {

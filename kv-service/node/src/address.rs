@@ -9,7 +9,7 @@ use raft_net::internal::without_login;
 
 /// An address in the form `host:port` or `unix://path`. Addresses are compared as strings.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Address(pub(crate) String);
+pub struct Address(String);
 
 /// The text is not a valid address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -21,7 +21,14 @@ pub struct AddressError {
 
 impl Address {
     /// Placeholder for an empty item in a command-line list. The argument parser filters these out.
-    pub(crate) const BLANK: Self = Self(String::new());
+    #[doc(hidden)]
+    pub const BLANK: Self = Self(String::new());
+
+    /// For text that is known to be an address.
+    #[doc(hidden)]
+    pub const fn unchecked(text: String) -> Self {
+        Self(text)
+    }
 
     /// Returns the address as text, in the form `host:port`.
     #[must_use]
@@ -48,7 +55,8 @@ impl Address {
     }
 
     /// Replaces a wildcard host with the loopback address, which is what dialling a wildcard actually reaches.
-    pub(crate) fn reachable(&self) -> Self {
+    #[doc(hidden)]
+    pub fn reachable(&self) -> Self {
         match self.0.parse::<SocketAddr>() {
             Ok(SocketAddr::V4(socket)) if socket.ip().is_unspecified() => {
                 Self(format!("127.0.0.1:{}", socket.port()))
@@ -61,12 +69,14 @@ impl Address {
     }
 
     /// The path, if this is the address of a Unix socket.
-    pub(crate) fn socket_path(&self) -> Option<&str> {
+    #[doc(hidden)]
+    pub fn socket_path(&self) -> Option<&str> {
         self.0.strip_prefix(UNIX_PREFIX)
     }
 
     /// Returns the host without brackets or an IPv6 zone, and the port.
-    pub(crate) fn parts(&self) -> (&str, &str) {
+    #[doc(hidden)]
+    pub fn parts(&self) -> (&str, &str) {
         let (host, port) = self.0.rsplit_once(':').unwrap_or_default();
         let host = host.trim_matches(['[', ']']);
         (host.split_once('%').map_or(host, |(ip, _zone)| ip), port)

@@ -33,39 +33,39 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::remedies::RemedyTexts;
-pub(crate) use contacts::{Contacts, GREETING_TIMEOUT, MAX_GREETING_TIMEOUT, Reservation};
-pub(crate) use decision::{Decision, Directory, Facts, LONE_FOUNDER_WAIT, decide};
-pub(crate) use etcd_peer::etcd_cluster_id;
-pub(crate) use introduction::{Introduction, Statement};
-pub(crate) use member::{precheck, resume};
-pub(crate) use reason::Reason;
-pub(crate) use restore::{ClusterView, Lookout, Restore, RestoreWatch, ViewQuery, Voter, check_refusal};
-pub(crate) use rules::Rules;
-pub(crate) use survivors::{SecondCluster, Superseded, SurvivorSearch};
+pub use contacts::{Contacts, GREETING_TIMEOUT, MAX_GREETING_TIMEOUT, Reservation};
+pub use decision::{Decision, Directory, Facts, LONE_FOUNDER_WAIT, decide};
+pub use etcd_peer::etcd_cluster_id;
+pub use introduction::{Introduction, Statement};
+pub use member::{precheck, resume};
+pub use reason::Reason;
+pub use restore::{ClusterView, Lookout, Restore, RestoreWatch, ViewQuery, Voter, check_refusal};
+pub use rules::Rules;
+pub use survivors::{SecondCluster, Superseded, SurvivorSearch};
 
 /// How often a waiting node repeats the reason in its log.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Publishes why this node is not serving requests, for display in its status. `None` while it is serving.
-pub(crate) type WaitReasonSender = watch::Sender<Option<String>>;
+pub type WaitReasonSender = watch::Sender<Option<String>>;
 
 /// A running node without a cluster.
-pub(crate) struct Newcomer {
-    pub(crate) rules: Rules,
-    pub(crate) remedies: &'static RemedyTexts,
-    pub(crate) local: Local,
-    pub(crate) connector: Arc<dyn Connector>,
-    pub(crate) peers: Peers,
+pub struct Newcomer {
+    pub rules: Rules,
+    pub remedies: &'static RemedyTexts,
+    pub local: Local,
+    pub connector: Arc<dyn Connector>,
+    pub peers: Peers,
     /// See [`Directory::Identified`].
-    pub(crate) creates_at_once: bool,
+    pub creates_at_once: bool,
     /// The highest cluster version at which this node may create a cluster.
-    pub(crate) newest_version: u32,
-    pub(crate) earlier_backup: Option<Box<dyn BackupSearch>>,
+    pub newest_version: u32,
+    pub earlier_backup: Option<Box<dyn BackupSearch>>,
 }
 
 /// Looks for the backup of an earlier cluster in the node's backup target.
 #[async_trait]
-pub(crate) trait BackupSearch: Send {
+pub trait BackupSearch: Send {
     /// Explains within a few seconds why the node must wait, or returns `None` once the target has answered that it holds
     /// no such backup.
     async fn obstacle(&mut self) -> Option<String>;
@@ -73,7 +73,7 @@ pub(crate) trait BackupSearch: Send {
 
 /// Contacts the listed nodes, and creates a cluster if the decision says so. Returns when this node has created a
 /// cluster, has been contacted by one that lists it, or has stopped.
-pub(crate) async fn join_cluster<M: StateMachine>(
+pub async fn join_cluster<M: StateMachine>(
     newcomer: Newcomer,
     node: NodeHandle<M>,
     wait_reason: &WaitReasonSender,
@@ -149,18 +149,18 @@ async fn create_cluster<M: StateMachine>(node: &NodeHandle<M>, configuration: Co
 }
 
 /// Logs why this node waits: each time the reason changes, and again at intervals. Dropping it clears the published reason.
-pub(crate) struct WaitLogger<'a> {
+pub struct WaitLogger<'a> {
     wait_reason: &'a WaitReasonSender,
     remedies: &'a RemedyTexts,
     last: Option<(Reason, Instant)>,
 }
 
 impl<'a> WaitLogger<'a> {
-    pub(crate) fn new(wait_reason: &'a WaitReasonSender, remedies: &'a RemedyTexts) -> Self {
+    pub fn new(wait_reason: &'a WaitReasonSender, remedies: &'a RemedyTexts) -> Self {
         Self { wait_reason, remedies, last: None }
     }
 
-    pub(crate) fn log(&mut self, reason: Reason) {
+    pub fn log(&mut self, reason: Reason) {
         let is_repeated = match &self.last {
             Some((last, at)) if *last == reason && at.elapsed() < REMINDER_INTERVAL => return,
             last => last.as_ref().is_some_and(|(last, _)| *last == reason),

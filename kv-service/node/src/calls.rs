@@ -16,7 +16,7 @@
 //! (8 bytes, little-endian). The caller can safely retry all later requests on another node.
 
 mod caller;
-pub(crate) mod forward;
+pub mod forward;
 mod server;
 #[cfg(test)]
 mod tests;
@@ -26,8 +26,9 @@ use bytes::Bytes;
 use raft_core::types::{ClusterId, EntryId};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use caller::{CallError, Calls, call_once};
-pub(crate) use server::{Handler, Origin, Responder, Server};
+pub(crate) use caller::CallError;
+pub use caller::{Calls, call_once};
+pub use server::{Handler, Origin, Responder, Server};
 
 const PING: u64 = 0;
 
@@ -43,9 +44,9 @@ const BACKLOG_THRESHOLD_BYTES: usize = 64 << 10;
 
 /// An application-level request or response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Message {
-    pub(crate) head: Bytes,
-    pub(crate) tail: Bytes,
+pub struct Message {
+    pub head: Bytes,
+    pub tail: Bytes,
 }
 
 /// The prefix of a request's head: the call id and the caller's cluster.
@@ -56,7 +57,7 @@ type ResponsePrefix = (u64, Verdict);
 
 /// The outcome of a request. The variant order is part of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Verdict {
+pub enum Verdict {
     /// The request had no effect. The caller can retry it later or on another node.
     Retry,
     /// The request may or may not have taken effect.
@@ -66,7 +67,7 @@ pub(crate) enum Verdict {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct CallResponse {
-    pub(crate) verdict: Verdict,
-    pub(crate) message: Message,
+pub struct CallResponse {
+    pub verdict: Verdict,
+    pub message: Message,
 }

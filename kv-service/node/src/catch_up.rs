@@ -15,7 +15,7 @@ use tokio::time::sleep;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Waits until the node has applied every entry that is committed now. Returns `None` if the node stops first.
-pub(crate) async fn catch_up<M: StateMachine>(node: &NodeHandle<M>) -> Option<()> {
+pub async fn catch_up<M: StateMachine>(node: &NodeHandle<M>) -> Option<()> {
     let mut observed = node.observe();
     loop {
         observed.wait_for(|now| now.leader.is_some()).await.ok()?;

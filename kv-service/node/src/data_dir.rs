@@ -20,9 +20,9 @@
 //! member can replace that snapshot, so the directory is refused unless the node has peers.
 
 mod error;
-pub(crate) mod format;
+pub mod format;
 mod identity;
-pub(crate) mod populate;
+pub mod populate;
 mod recoveries;
 mod side_files;
 mod small_files;
@@ -58,15 +58,15 @@ use tokio::task::spawn_blocking;
 use super::remedies::AWAIT_SNAPSHOT;
 
 pub use error::DataDirError;
-pub(crate) use error::is_data_loss;
-pub(crate) use format::{FORMAT, recorded_formats};
-pub(crate) use recoveries::{FlagMarker, superseded_file};
-pub(crate) use side_files::SideFiles;
-pub(crate) use small_files::{SmallFile, Transition};
+pub use error::is_data_loss;
+pub use format::{FORMAT, recorded_formats};
+pub use recoveries::{FlagMarker, superseded_file};
+pub use side_files::SideFiles;
+pub use small_files::{SmallFile, Transition};
 
-pub(crate) const LOCK: &str = "LOCK";
-pub(crate) const LOG: &str = "log";
-pub(crate) const SNAPSHOTS: &str = "snap";
+pub const LOCK: &str = "LOCK";
+pub const LOG: &str = "log";
+pub const SNAPSHOTS: &str = "snap";
 
 const ACCESS_ADVICE: &str =
     "allow this user to read and write the directory, and check that its disk is not full";
@@ -75,7 +75,7 @@ const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A locked data directory.
 #[derive(Debug)]
-pub(crate) struct DataDirectory<F: Fs = StdFs> {
+pub struct DataDirectory<F: Fs = StdFs> {
     fs: F,
     path: PathBuf,
     lock: Arc<F::Lock>,
@@ -84,7 +84,7 @@ pub(crate) struct DataDirectory<F: Fs = StdFs> {
 /// Whether a node may have peers that can replace a lost snapshot. The caller must supply this
 /// information, because the list of members was in the lost snapshot.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Peers {
+pub enum Peers {
     /// The node is configured with the address of at least one other node.
     Listed,
     /// The node may be the only member of its cluster.
@@ -93,7 +93,7 @@ pub(crate) enum Peers {
 
 impl Peers {
     /// Returns `Listed` if the node's list contains any address other than this node's own.
-    pub(crate) fn from_join_list(join: &[impl ToString], local_address: &str) -> Self {
+    pub fn from_join_list(join: &[impl ToString], local_address: &str) -> Self {
         if join.iter().any(|address| address.to_string() != local_address) {
             Self::Listed
         } else {
@@ -103,17 +103,17 @@ impl Peers {
 }
 
 /// The contents of the data directory. The threads of the log and of the snapshot store have not started yet.
-pub(crate) struct Opened<F: Fs = StdFs> {
-    pub(crate) node_id: NodeId,
-    pub(crate) recovered: Recovered,
-    pub(crate) findings: Findings,
-    pub(crate) newest_snapshot: SnapshotMeta,
+pub struct Opened<F: Fs = StdFs> {
+    pub node_id: NodeId,
+    pub recovered: Recovered,
+    pub findings: Findings,
+    pub newest_snapshot: SnapshotMeta,
     log: SegmentedLog<F>,
     snapshots: SnapshotFiles<F>,
 }
 
 /// Problems found and repaired while opening the directory, kept for logging.
-pub(crate) struct Findings {
+pub struct Findings {
     log: RecoveryReport,
     snapshots: raft_snapshot::OpenReport,
     /// Set if a snapshot is lost. This is the last entry that the snapshot covered, just before the start of the log.
@@ -123,7 +123,7 @@ pub(crate) struct Findings {
 impl DataDirectory {
     /// Creates the directory durably if it does not exist, and locks it. A new directory is readable only by its
     /// owner, because the directory holds all values and the key that signs login tokens.
-    pub(crate) fn lock(path: &Path) -> Result<Self, DataDirError> {
+    pub fn lock(path: &Path) -> Result<Self, DataDirError> {
         let is_new = !path.exists();
         let directory = Self::lock_on(StdFs, path)?;
         if is_new && let Err(error) = std::fs::set_permissions(path, PermissionsExt::from_mode(0o700)) {
@@ -133,16 +133,13 @@ impl DataDirectory {
     }
 
     /// Whether a running node has locked the directory at `path`. Changes nothing, but briefly takes a shared lock.
-    pub(crate) fn is_in_use(path: &Path) -> io::Result<bool> {
+    pub fn is_in_use(path: &Path) -> io::Result<bool> {
         is_locked(&path.join(LOCK))
     }
 
     /// Returns the node and the cluster to which the directory at `path` belongs. Returns `None` if
     /// the directory is new or does not exist. Requires no lock and changes nothing.
-    pub(crate) fn identify(
-        fs: &impl Fs,
-        path: &Path,
-    ) -> Result<Option<(NodeId, Option<ClusterId>)>, DataDirError> {
+    pub fn identify(fs: &impl Fs, path: &Path) -> Result<Option<(NodeId, Option<ClusterId>)>, DataDirError> {
         recorded_formats(fs, path)?;
         let identity = raft_log::identify(&path.join(LOG), fs.clone())?;
         Ok(identity.map(|(node_id, hard_state)| (node_id, hard_state.cluster_id)))
@@ -150,7 +147,7 @@ impl DataDirectory {
 }
 
 /// Opens the file and takes a shared lock on it. Returns `None` if it does not exist.
-pub(crate) fn lock_shared(path: &Path) -> Result<Option<File>, TryLockError> {
+pub fn lock_shared(path: &Path) -> Result<Option<File>, TryLockError> {
     match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(TryLockError::Error(error)),
@@ -158,7 +155,7 @@ pub(crate) fn lock_shared(path: &Path) -> Result<Option<File>, TryLockError> {
     }
 }
 
-pub(crate) fn is_locked(path: &Path) -> io::Result<bool> {
+pub fn is_locked(path: &Path) -> io::Result<bool> {
     match lock_shared(path) {
         // Unlock explicitly. Closing is not enough if a newly forked child process still holds a copy of the descriptor.
         Ok(file) => file.map_or(Ok(()), |file| file.unlock()).map(|()| false),
@@ -169,7 +166,7 @@ pub(crate) fn is_locked(path: &Path) -> io::Result<bool> {
 
 impl<F: Fs> DataDirectory<F> {
     /// Like [`lock`](DataDirectory::lock), on any file system. Refuses a directory written by a newer release.
-    pub(crate) fn lock_on(fs: F, path: &Path) -> Result<Self, DataDirError> {
+    pub fn lock_on(fs: F, path: &Path) -> Result<Self, DataDirError> {
         recorded_formats(&fs, path)?;
         make_directory(&fs, path)?;
         let file = path.join(LOCK);
@@ -195,20 +192,17 @@ impl<F: Fs> DataDirectory<F> {
         Ok(Self { fs, path: path.to_owned(), lock: Arc::new(lock) })
     }
 
-    pub(crate) const fn fs(&self) -> &F {
+    pub const fn fs(&self) -> &F {
         &self.fs
     }
 
-    pub(crate) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.path
     }
 
     /// Runs slow disk work on a blocking thread, so that the caller's thread keeps answering probes and signals. If the
     /// future is dropped, the directory stays locked until the work ends.
-    pub(crate) async fn run_blocking<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&Self) -> T + Send + 'static,
-    ) -> T {
+    pub async fn run_blocking<T: Send + 'static>(&self, work: impl FnOnce(&Self) -> T + Send + 'static) -> T {
         let directory = Self { fs: self.fs.clone(), path: self.path.clone(), lock: Arc::clone(&self.lock) };
         match spawn_blocking(move || work(&directory)).await {
             Ok(output) => output,
@@ -229,17 +223,12 @@ impl<F: Fs> DataDirectory<F> {
     }
 
     /// Opens the contents of the directory, and reads the whole log. A new directory gets a node id and an empty log.
-    pub(crate) fn open(
-        &self,
-        options: &LogOptions,
-        sinks: &Sinks,
-        peers: Peers,
-    ) -> Result<Opened<F>, DataDirError> {
+    pub fn open(&self, options: &LogOptions, sinks: &Sinks, peers: Peers) -> Result<Opened<F>, DataDirError> {
         self.open_with(options, sinks, peers, None, None)
     }
 
     /// Like [`open`](Self::open), but on a blocking thread, and reads only what a node with the options `raft` needs.
-    pub(crate) async fn open_for_start(
+    pub async fn open_for_start(
         &self,
         options: &LogOptions,
         raft: &raft_core::Options,
@@ -337,7 +326,7 @@ fn corrupt_snapshots<F: Fs>(scan: raft_snapshot::Findings<F>) -> Vec<raft_snapsh
 
 impl<F: Fs> Opened<F> {
     /// Returns `None` if the node has no cluster yet, or if its bootstrap was interrupted.
-    pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
+    pub fn cluster_id(&self) -> Option<ClusterId> {
         self.recovered
             .hard_state
             .cluster_id
@@ -345,12 +334,12 @@ impl<F: Fs> Opened<F> {
     }
 
     /// The newest configuration in the log or the snapshot. It can be outdated if a snapshot is lost.
-    pub(crate) fn configuration(&self) -> Option<&Configuration> {
+    pub fn configuration(&self) -> Option<&Configuration> {
         let in_log = self.recovered.configurations.last().map(|(_, configuration)| configuration);
         in_log.or(self.newest_snapshot.configuration.as_deref())
     }
 
-    pub(crate) const fn newest_snapshot(&self) -> &SnapshotMeta {
+    pub const fn newest_snapshot(&self) -> &SnapshotMeta {
         &self.newest_snapshot
     }
 
@@ -359,13 +348,13 @@ impl<F: Fs> Opened<F> {
     }
 
     /// The size of the newest snapshot and of the log after it.
-    pub(crate) fn replay_bytes(&self) -> u64 {
+    pub fn replay_bytes(&self) -> u64 {
         self.snapshot_bytes() + self.log.stats().bytes_recovered.get()
     }
 
     /// Performs one write to the log on this thread, and closes the log and the snapshots. If the write
     /// fails, the callback `Sinks::log` receives the error.
-    pub(crate) fn write(mut self, write: Write) {
+    pub fn write(mut self, write: Write) {
         self.log.submit(write);
         while self.log.step() {}
         self.log.mark();
@@ -373,7 +362,7 @@ impl<F: Fs> Opened<F> {
 
     /// Writes a snapshot on this thread, and closes the log and the snapshots. If the write fails, the
     /// callback `Sinks::snapshots` receives the error.
-    pub(crate) fn save(mut self, meta: SnapshotMeta, state: Box<dyn SnapshotView>) {
+    pub fn save(mut self, meta: SnapshotMeta, state: Box<dyn SnapshotView>) {
         self.snapshots.disable_throttling();
         self.snapshots.create(meta, state);
         while self.snapshots.step() {}
@@ -391,7 +380,7 @@ impl<F: Fs> Opened<F> {
 }
 
 impl Findings {
-    pub(crate) fn trace(&self) {
+    pub fn trace(&self) {
         for damaged in &self.snapshots.damaged {
             tracing::warn!("ignored a corrupt snapshot: {damaged}");
         }
@@ -456,7 +445,7 @@ fn make_directory<F: Fs>(fs: &F, path: &Path) -> Result<(), DataDirError> {
 
 /// Creates the callbacks (sinks) for modifying a directory offline. Log and snapshot errors are delivered to the returned
 /// receiver.
-pub(crate) fn error_sinks() -> (Sinks, Receiver<StoreError>) {
+pub fn error_sinks() -> (Sinks, Receiver<StoreError>) {
     let (log_errors, errors) = channel();
     let snapshot_errors = log_errors.clone();
     let (transport, _receiver) = tokio::sync::mpsc::channel(1);
@@ -489,7 +478,7 @@ fn generate_node_id() -> Result<NodeId, DataDirError> {
 ///
 /// # Errors
 /// The operating system cannot provide random numbers.
-pub(crate) fn generate_cluster_id() -> Result<ClusterId, DataDirError> {
+pub fn generate_cluster_id() -> Result<ClusterId, DataDirError> {
     let (high, low) = (SysRng.try_next_u64()?, SysRng.try_next_u64()?);
     Ok(ClusterId(u128::from(high) << 64 | u128::from(low)))
 }

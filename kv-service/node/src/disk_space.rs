@@ -46,7 +46,7 @@ const RESERVE_FOR_REPLACEMENT: u64 = 4 << 30;
 
 /// Measures the free disk space at intervals, and reports to the node whether space is low. Returns
 /// when the node has stopped.
-pub(crate) async fn run<M: StateMachine>(fs: impl Fs, dir: PathBuf, node: NodeHandle<M>, log: Reserve) {
+pub async fn run<M: StateMachine>(fs: impl Fs, dir: PathBuf, node: NodeHandle<M>, log: Reserve) {
     let mut space = DiskSpace::default();
     let mut cache = SpaceCache::default();
     let mut pacer = SnapshotPacer::new(Instant::now());

@@ -9,7 +9,7 @@ use super::data_dir::DataDirError;
 
 /// Why a node cannot start. Each program converts this into an error of its own, which adds its causes and its advice.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum StartError {
+pub enum StartError {
     /// The data directory cannot be used.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
@@ -86,7 +86,7 @@ pub(crate) enum StartError {
 }
 
 /// Formats an error, followed by all its causes.
-pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
+pub fn with_causes(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }

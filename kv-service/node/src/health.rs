@@ -8,17 +8,17 @@ use raft_core::types::{LogIndex, NodeId};
 
 /// Replication is considered stalled after this long without progress, or five election timeouts if that is longer. By
 /// then, a client with the default timeout has given up.
-pub(crate) const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(5);
+pub const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Problem {
-    pub(crate) kind: ProblemKind,
+pub struct Problem {
+    pub kind: ProblemKind,
     /// What is wrong, followed by the remedy.
-    pub(crate) message: String,
+    pub message: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ProblemKind {
+pub enum ProblemKind {
     /// The node has no cluster yet, or was removed from it.
     NotMember,
     CorruptStorage,
@@ -46,12 +46,12 @@ pub(crate) enum ProblemKind {
 }
 
 impl ProblemKind {
-    pub(crate) fn with_message(self, message: impl Into<String>) -> Problem {
+    pub fn with_message(self, message: impl Into<String>) -> Problem {
         Problem { kind: self, message: message.into() }
     }
 
     /// The identifier shown in the status and metrics. Scripts and alerts depend on it.
-    pub(crate) const fn code(self) -> &'static str {
+    pub const fn code(self) -> &'static str {
         match self {
             Self::NotMember => "not_member",
             Self::CorruptStorage => "corrupt_storage",
@@ -78,13 +78,13 @@ impl ProblemKind {
     }
 }
 
-pub(crate) fn stall_timeout(election_timeout: Duration) -> Duration {
+pub fn stall_timeout(election_timeout: Duration) -> Duration {
     MIN_STALL_TIMEOUT.max(5 * election_timeout)
 }
 
 /// Evidence that the network passes heartbeats but not log entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NetworkFault {
+pub enum NetworkFault {
     SteppedDown,
     ConnectionFails(NodeId),
 }
@@ -92,7 +92,7 @@ pub(crate) enum NetworkFault {
 impl NetworkFault {
     /// Looks for a fault in the Raft status. A failing connection is reported after [`MIN_STALL_TIMEOUT`], or at once if writes
     /// are stalled.
-    pub(crate) fn detect(raft: &raft_core::Status, is_stalled: bool) -> Option<Self> {
+    pub fn detect(raft: &raft_core::Status, is_stalled: bool) -> Option<Self> {
         if raft.failed_to_replicate {
             return Some(Self::SteppedDown);
         }
@@ -101,7 +101,7 @@ impl NetworkFault {
         Some(Self::ConnectionFails(peer.id))
     }
 
-    pub(crate) fn describe(self, members: Option<&Configuration>) -> String {
+    pub fn describe(self, members: Option<&Configuration>) -> String {
         match self {
             Self::SteppedDown => {
                 "this node stepped down as leader because its log replication connections kept failing, and it \
@@ -123,7 +123,7 @@ impl NetworkFault {
 /// Detects that a log index has stopped advancing although entries are pending.
 ///
 /// It counts checks instead of reading a clock, so a suspended process does not mistake the pause for a stall.
-pub(crate) struct StallDetector {
+pub struct StallDetector {
     interval: Duration,
     timeout: Duration,
     stuck_at: Option<LogIndex>,
@@ -132,12 +132,12 @@ pub(crate) struct StallDetector {
 
 impl StallDetector {
     /// `interval` is how long the caller sleeps between checks.
-    pub(crate) fn new(interval: Duration, election_timeout: Duration) -> Self {
+    pub fn new(interval: Duration, election_timeout: Duration) -> Self {
         Self { interval, timeout: stall_timeout(election_timeout), stuck_at: None, stuck_for: Duration::ZERO }
     }
 
     /// Returns whether `position` has been stuck below `target` for too long.
-    pub(crate) fn check(&mut self, position: LogIndex, target: LogIndex) -> bool {
+    pub fn check(&mut self, position: LogIndex, target: LogIndex) -> bool {
         let stuck_at = (position < target).then_some(position);
         if stuck_at.is_some() && stuck_at == self.stuck_at {
             self.stuck_for += self.interval;

@@ -9,10 +9,10 @@ use raft_core::storage::{LogStore, SnapshotStore};
 use raft_log::{LogThread, SegmentedLog};
 use raft_snapshot::{SnapshotFiles, SnapshotThread};
 
-use crate::node::data_dir::{DataDirError, DataDirectory};
+use crate::data_dir::{DataDirError, DataDirectory};
 
 /// Provides a node's disk, threads, clock and randomness.
-pub(crate) trait Host {
+pub trait Host {
     type Fs: Fs;
     type Log: LogStore + Send + 'static;
     type Snapshots: SnapshotStore + Send + 'static;
@@ -34,7 +34,7 @@ pub(crate) trait Host {
 }
 
 /// The production host, backed by the operating system.
-pub(crate) struct Os;
+pub struct Os;
 
 impl Host for Os {
     type Fs = StdFs;

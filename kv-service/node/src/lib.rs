@@ -1,28 +1,32 @@
-//! The parts of a node that are independent of its state machine: the data directory, cluster bootstrap, RPC between
-//! nodes, and membership changes. Both `kvd` and the `replica` library build on them.
+#![doc = include_str!("../README.md")]
+#![expect(
+    missing_docs,
+    clippy::missing_errors_doc,
+    reason = "the two products are the only intended callers, so items have comments only where a name says too little"
+)]
 
-pub(crate) mod address;
-pub(crate) mod bootstrap;
-pub(crate) mod calls;
-pub(crate) mod catch_up;
-pub(crate) mod data_dir;
-pub(crate) mod disk_space;
+pub mod address;
+pub mod bootstrap;
+pub mod calls;
+pub mod catch_up;
+pub mod data_dir;
+pub mod disk_space;
 mod error;
-pub(crate) mod health;
+pub mod health;
 mod host;
-pub(crate) mod network;
-pub(crate) mod outvoting;
-pub(crate) mod peer_records;
-pub(crate) mod poller;
-pub(crate) mod preference;
-pub(crate) mod promise;
-pub(crate) mod proposals;
-pub(crate) mod reconfiguration;
-pub(crate) mod recovery_check;
-pub(crate) mod remedies;
-pub(crate) mod watched;
-pub(crate) mod wiring;
+pub mod network;
+pub mod outvoting;
+pub mod peer_records;
+pub mod poller;
+pub mod preference;
+pub mod promise;
+pub mod proposals;
+pub mod reconfiguration;
+pub mod recovery_check;
+pub mod remedies;
+pub mod watched;
+pub mod wiring;
 
-pub(crate) use address::Address;
-pub(crate) use error::{StartError, with_causes};
-pub(crate) use host::{Host, Os};
+pub use address::Address;
+pub use error::{StartError, with_causes};
+pub use host::{Host, Os};

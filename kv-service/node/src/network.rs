@@ -22,7 +22,7 @@ const PROXY_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How connections are encrypted.
 #[cfg(feature = "tls")]
 #[derive(Clone, Debug)]
-pub(crate) struct Encryption {
+pub struct Encryption {
     /// The certificates and the key.
     pub options: TlsOptions,
     /// Whether clients need a certificate on the client port. The peer port accepts only nodes.
@@ -31,10 +31,10 @@ pub(crate) struct Encryption {
 
 /// Opens and accepts connections. Clones share the same certificates.
 #[derive(Clone)]
-pub(crate) struct Network {
+pub struct Network {
     connector: Arc<dyn Connector>,
     /// Chooses a connector for each member. Set when some members use TLS and others do not.
-    pub(crate) per_member: Option<Arc<dyn PeerConnectors>>,
+    pub per_member: Option<Arc<dyn PeerConnectors>>,
     #[cfg(feature = "tls")]
     peer_tls: Option<Arc<Tls>>,
     #[cfg(feature = "tls")]
@@ -43,12 +43,12 @@ pub(crate) struct Network {
 
 impl Network {
     /// Uses TCP without encryption.
-    pub(crate) fn plain() -> Self {
+    pub fn plain() -> Self {
         Self::from_connector(Arc::new(PeerConnector))
     }
 
     /// Opens connections with `connector`, without encryption.
-    pub(crate) const fn from_connector(connector: Arc<dyn Connector>) -> Self {
+    pub const fn from_connector(connector: Arc<dyn Connector>) -> Self {
         Self {
             connector,
             per_member: None,
@@ -60,18 +60,18 @@ impl Network {
     }
 
     /// Returns the connector that dials the peer port or the client port of a node.
-    pub(crate) fn connector(&self) -> Arc<dyn Connector> {
+    pub fn connector(&self) -> Arc<dyn Connector> {
         Arc::clone(&self.connector)
     }
 
     /// Listens for other nodes only.
-    pub(crate) async fn listen_for_peers(&self, address: &Address) -> io::Result<Box<dyn Listener>> {
+    pub async fn listen_for_peers(&self, address: &Address) -> io::Result<Box<dyn Listener>> {
         Ok(self.wrap_peer_listener(Box::new(TcpListener::bind_for_peers(address.as_str()).await?)))
     }
 
     /// Adds TLS to a listener, if the node uses it.
     #[cfg_attr(not(feature = "tls"), expect(clippy::unused_self, reason = "only TLS changes the listener"))]
-    pub(crate) fn wrap_peer_listener(&self, listener: Box<dyn Listener>) -> Box<dyn Listener> {
+    pub fn wrap_peer_listener(&self, listener: Box<dyn Listener>) -> Box<dyn Listener> {
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.peer_tls {
             return Box::new(TlsListener::new(listener, Arc::clone(tls), Callers::Nodes));
@@ -80,7 +80,7 @@ impl Network {
     }
 
     /// Replaces TCP with `connector` for outgoing connections. TLS, if enabled, is layered on top.
-    pub(crate) fn with_connector(mut self, connector: Arc<dyn Connector>) -> Self {
+    pub fn with_connector(mut self, connector: Arc<dyn Connector>) -> Self {
         self.connector = connector;
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.peer_tls {
@@ -93,14 +93,14 @@ impl Network {
 #[cfg(feature = "tls")]
 impl Network {
     /// Reads the certificates, if the node uses TLS.
-    pub(crate) fn new(encryption: Option<&Encryption>) -> Result<Self, TlsError> {
+    pub fn new(encryption: Option<&Encryption>) -> Result<Self, TlsError> {
         let Some(Encryption { options, .. }) = encryption else { return Ok(Self::plain()) };
         let tls = Arc::new(Tls::load(options.clone())?);
         let connector = Arc::new(TlsConnector::new(PeerConnector, Arc::clone(&tls)));
         Ok(Self::with_certificates(connector, Some(tls), None))
     }
 
-    pub(crate) const fn with_certificates(
+    pub const fn with_certificates(
         connector: Arc<dyn Connector>,
         peer_tls: Option<Arc<Tls>>,
         client_tls: Option<Arc<Tls>>,
@@ -109,26 +109,26 @@ impl Network {
     }
 
     /// The certificates of the ports that use TLS.
-    pub(crate) fn tls(&self) -> Vec<Arc<Tls>> {
+    pub fn tls(&self) -> Vec<Arc<Tls>> {
         self.peer_tls.iter().chain(&self.client_tls).cloned().collect()
     }
 
     /// The network of a node without a client port.
-    pub(crate) fn for_peers(files: Option<TlsFiles>) -> Result<Self, TlsError> {
+    pub fn for_peers(files: Option<TlsFiles>) -> Result<Self, TlsError> {
         Self::new(files.map(|files| Encryption { options: files.into(), clients: Callers::Nodes }).as_ref())
     }
 }
 
 /// A placeholder identity for tools that query nodes. A tool cannot use the node id in its data directory, which may have
 /// been copied from a running node.
-pub(crate) fn anonymous_identity(name: &str) -> Local {
+pub fn anonymous_identity(name: &str) -> Local {
     let node_id = NodeId::new(u64::MAX).expect("not zero");
     let (peer_address, client_address, cluster_id, join) = Default::default();
     Local { node_id, name: name.to_owned(), peer_address, client_address, cluster_id, join }
 }
 
 /// Whether the `error` of a handshake with `address` means that no node runs there.
-pub(crate) async fn is_absent(connector: &dyn Connector, address: &str, error: &ConnectionError) -> bool {
+pub async fn is_absent(connector: &dyn Connector, address: &str, error: &ConnectionError) -> bool {
     is_unreachable(error) || is_proxy_without_backend(connector, address).await
 }
 
@@ -141,13 +141,13 @@ pub(crate) fn is_unreachable(error: &ConnectionError) -> bool {
 }
 
 /// A TLS handshake error proves that something is listening.
-pub(crate) fn is_tls_handshake_error(error: &io::Error) -> bool {
+pub fn is_tls_handshake_error(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
 }
 
 /// Detects a proxy whose backend node is down: it accepts a connection and closes it before any data is sent. A running
 /// node always waits for the caller to send first.
-pub(crate) async fn is_proxy_without_backend(connector: &dyn Connector, address: &str) -> bool {
+pub async fn is_proxy_without_backend(connector: &dyn Connector, address: &str) -> bool {
     let read = async {
         let mut stream = match connector.connect(address).await {
             // The TLS handshake was cut off, either by a proxy or by a running node that does not use TLS. To tell them

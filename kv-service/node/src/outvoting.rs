@@ -13,15 +13,15 @@ use raft_core::types::NodeId;
 
 /// One member's state at the compared index, usually as a hash.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Ballot<S> {
-    pub(crate) state: S,
+pub struct Ballot<S> {
+    pub state: S,
     /// False if the member has reason to doubt its own state.
-    pub(crate) is_trusted: bool,
+    pub is_trusted: bool,
 }
 
 /// What the ballots prove about one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub enum Verdict {
     Confirmed,
     /// `majority` lists the voters that share another state.
     Outvoted {
@@ -30,7 +30,7 @@ pub(crate) enum Verdict {
 }
 
 /// Returns `None` if the ballots prove nothing about `member`. `is_same` compares two states.
-pub(crate) fn judge<S: Copy>(
+pub fn judge<S: Copy>(
     member: NodeId,
     members: &Configuration,
     ballots: &BTreeMap<NodeId, Ballot<S>>,

@@ -32,7 +32,7 @@ where
 }
 
 /// Records a clean shutdown. The node may then restart at any address, even one where a clone was detected.
-pub(crate) async fn record_clean_stop(files: &SideFiles) {
+pub async fn record_clean_stop(files: &SideFiles) {
     let files = files.clone();
     let record = spawn_blocking(move || {
         let mut lineage: Lineage = files.load(SmallFile::Lineage).unwrap_or_default();

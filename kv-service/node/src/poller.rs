@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until};
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The timer for one loop. Tracks whether the node has changed since the loop's previous check.
-pub(crate) struct Poller<M: StateMachine> {
+pub struct Poller<M: StateMachine> {
     node: NodeHandle<M>,
     observed: watch::Receiver<Observation>,
     applied: LogIndex,
@@ -22,7 +22,7 @@ pub(crate) struct Poller<M: StateMachine> {
 }
 
 impl<M: StateMachine> Poller<M> {
-    pub(crate) fn new(node: &NodeHandle<M>) -> Self {
+    pub fn new(node: &NodeHandle<M>) -> Self {
         Self {
             node: node.clone(),
             observed: node.observe(),
@@ -33,7 +33,7 @@ impl<M: StateMachine> Poller<M> {
 
     /// Sleeps for at least `interval`. If `has_work` is false, keeps sleeping (up to [`IDLE_INTERVAL`]) until the node
     /// has applied an entry or changed role since the previous check.
-    pub(crate) async fn wait(&mut self, interval: Duration, has_work: bool) {
+    pub async fn wait(&mut self, interval: Duration, has_work: bool) {
         let now = Instant::now();
         while self.idle_check_at <= now {
             self.idle_check_at += IDLE_INTERVAL;

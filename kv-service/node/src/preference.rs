@@ -24,7 +24,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A preferred member's request. The order of the variants is part of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum LeadRequest {
+pub enum LeadRequest {
     /// Asks whether the leader would transfer leadership to this member.
     Check(NodeId),
     Transfer(NodeId),
@@ -35,7 +35,7 @@ pub(crate) type LeadResponse = Result<Vec<NodeId>, Obstacle>;
 
 /// Why a preferred member cannot take over now. The order of the variants is part of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub(crate) enum Obstacle {
+pub enum Obstacle {
     #[error("no leader responds")]
     NoLeader,
     /// No supported release sends this. It keeps the later variants at their numbers.
@@ -65,17 +65,17 @@ pub(crate) enum Obstacle {
 }
 
 /// Both sides of the protocol. Every member responds, whether or not it is preferred.
-pub(crate) struct Preference<'a, M: StateMachine> {
-    pub(crate) is_preferred: bool,
-    pub(crate) node: &'a NodeHandle<M>,
-    pub(crate) forwarder: &'a Forwarder,
+pub struct Preference<'a, M: StateMachine> {
+    pub is_preferred: bool,
+    pub node: &'a NodeHandle<M>,
+    pub forwarder: &'a Forwarder,
     /// Wraps a request in the program's peer protocol.
-    pub(crate) encode: fn(LeadRequest) -> Message,
+    pub encode: fn(LeadRequest) -> Message,
 }
 
 impl<M: StateMachine> Preference<'_, M> {
     /// Serves a member's request. `states_differ` tells whether this node knows of a divergence.
-    pub(crate) async fn respond(&self, request: LeadRequest, states_differ: bool) -> LeadResponse {
+    pub async fn respond(&self, request: LeadRequest, states_differ: bool) -> LeadResponse {
         let (LeadRequest::Check(member) | LeadRequest::Transfer(member)) = request;
         let status = self.node.status().await.ok_or(Obstacle::NoLeader)?.raft;
         if status.role != RoleName::Leader {
@@ -113,7 +113,7 @@ impl<M: StateMachine> Preference<'_, M> {
 
     /// Seeks leadership until the node stops. Returns at once if the node is not preferred. `local_obstacle` reports what
     /// Raft does not know: a divergence, or a shortage of memory.
-    pub(crate) async fn run<F: Future<Output = Option<Obstacle>>>(
+    pub async fn run<F: Future<Output = Option<Obstacle>>>(
         self,
         files: SideFiles,
         local_obstacle: impl Fn() -> F,

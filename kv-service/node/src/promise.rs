@@ -14,7 +14,7 @@ use super::data_dir::{SideFiles, SmallFile};
 
 /// Waits out the previous run's election timeout if necessary, and records the current one. Call it before the node
 /// starts.
-pub(crate) async fn wait_out_previous_lease(files: &SideFiles, options: &Options) {
+pub async fn wait_out_previous_lease(files: &SideFiles, options: &Options) {
     let previous: Option<Duration> = files.load(SmallFile::Promise);
     let current = options.lease.map(|_| options.election_timeout);
     if let Some(previous) = previous.filter(|previous| Some(*previous) > current) {

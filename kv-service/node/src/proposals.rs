@@ -26,8 +26,8 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::{EntryId, LogIndex, Term};
 use tokio::time::{Instant, sleep, sleep_until};
 
-pub(crate) use admissions::Admissions;
-pub(crate) use tags::{Attempt, TAG_BYTES, Tag, Tags};
+pub use admissions::Admissions;
+pub use tags::{Attempt, TAG_BYTES, Tag, Tags};
 
 use super::calls::Message;
 use super::calls::forward::{Forwarded, Forwarder, Repeat};
@@ -37,7 +37,7 @@ const MIN_RESEND_DELAY: Duration = Duration::from_millis(20);
 
 /// What the local log shows about an attempt.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Settled<R> {
+pub enum Settled<R> {
     Applied(Applied<R>),
     /// The attempt can no longer commit.
     Superseded,
@@ -47,7 +47,7 @@ pub(crate) enum Settled<R> {
 }
 
 /// The outcome of a forwarded proposal.
-pub(crate) enum Outcome<R> {
+pub enum Outcome<R> {
     /// The result of forwarding the only copy.
     Forwarded(Forwarded),
     Settled(Settled<R>),
@@ -55,14 +55,14 @@ pub(crate) enum Outcome<R> {
 
 /// The part of the log in which an attempt can commit: the entries of `term` that follow the index `after`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct LogWindow {
+pub struct LogWindow {
     term: Term,
     after: LogIndex,
 }
 
 impl LogWindow {
     /// Call this before sending the attempt.
-    pub(crate) fn new<M: StateMachine>(node: &NodeHandle<M>, term: Term) -> Self {
+    pub fn new<M: StateMachine>(node: &NodeHandle<M>, term: Term) -> Self {
         Self { term, after: node.applied_index() }
     }
 
@@ -73,20 +73,20 @@ impl LogWindow {
 }
 
 /// A tagged command to forward.
-pub(crate) struct Proposal<F, W, R> {
+pub struct Proposal<F, W, R> {
     /// Builds the request, which holds the tag's attempt for `window`.
-    pub(crate) message: F,
-    pub(crate) window: LogWindow,
-    pub(crate) deadline: Instant,
+    pub message: F,
+    pub window: LogWindow,
+    pub deadline: Instant,
     /// Nothing is sent once this returns false.
-    pub(crate) is_wanted: W,
+    pub is_wanted: W,
     /// Whether a local reply counts only if the leader's response is lost.
-    pub(crate) is_partial: fn(&R) -> bool,
+    pub is_partial: fn(&R) -> bool,
 }
 
 impl<R> Tag<R> {
     /// Forwards a proposal, and waits for the leader's response or the local log, whichever decides first.
-    pub(crate) async fn forward<M, F, W>(
+    pub async fn forward<M, F, W>(
         &self,
         node: &NodeHandle<M>,
         forwarder: &Forwarder,
@@ -139,12 +139,7 @@ impl<R> Tag<R> {
     }
 
     /// Waits until the local log decides an attempt that is in doubt, the deadline passes or the node stops.
-    pub(crate) async fn settle(
-        &self,
-        forwarder: &Forwarder,
-        window: LogWindow,
-        deadline: Instant,
-    ) -> Settled<R> {
+    pub async fn settle(&self, forwarder: &Forwarder, window: LogWindow, deadline: Instant) -> Settled<R> {
         let mut observed = forwarder.observed.clone();
         tokio::select! {
             biased;

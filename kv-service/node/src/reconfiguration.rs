@@ -18,7 +18,7 @@ use super::bootstrap::Restore;
 
 /// Why a membership change failed or has an unknown outcome. `D` is the error type of the caller's `plan`.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ReconfigError<D = !> {
+pub enum ReconfigError<D = !> {
     #[error("{0}")]
     Denied(D),
     #[error(
@@ -31,7 +31,7 @@ pub(crate) enum ReconfigError<D = !> {
 }
 
 /// The membership changes, and the new per-member metadata (notes).
-pub(crate) type Plan = (Vec<MemberChange>, BTreeMap<NodeId, Vec<u8>>);
+pub type Plan = (Vec<MemberChange>, BTreeMap<NodeId, Vec<u8>>);
 
 /// Retry delay while an earlier change is in progress or the leader has only just been elected.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
@@ -41,7 +41,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 ///
 /// A voter is considered reachable if it responded within the last `liveness_window`. `None` skips the quorum check.
 /// A client's change passes the node's `restore`, because a valid change counts as its first write.
-pub(crate) async fn change_members<M: StateMachine, D>(
+pub async fn change_members<M: StateMachine, D>(
     node: &NodeHandle<M>,
     restore: Option<&Restore>,
     liveness_window: Option<Duration>,
@@ -58,7 +58,7 @@ pub(crate) async fn change_members<M: StateMachine, D>(
     }
 }
 
-pub(crate) const fn is_retryable(error: &ChangeError) -> bool {
+pub const fn is_retryable(error: &ChangeError) -> bool {
     matches!(error, ChangeError::InProgress { .. } | ChangeError::TooEarly | ChangeError::Outdated)
 }
 

@@ -10,31 +10,31 @@ use raft_core::types::{ClusterId, EntryId, LogIndex, NodeId};
 
 /// A running node that has answered.
 #[derive(Clone, Debug)]
-pub(crate) struct Peer {
+pub struct Peer {
     /// How messages name the node.
-    pub(crate) label: String,
-    pub(crate) id: NodeId,
-    pub(crate) cluster_id: Option<ClusterId>,
+    pub label: String,
+    pub id: NodeId,
+    pub cluster_id: Option<ClusterId>,
     /// The clusters that it was recovered from.
-    pub(crate) ancestors: Vec<ClusterId>,
+    pub ancestors: Vec<ClusterId>,
     /// `None` if the protocol does not tell.
-    pub(crate) progress: Option<Progress>,
+    pub progress: Option<Progress>,
 }
 
 /// A peer's part in its cluster.
 #[derive(Clone, Debug)]
-pub(crate) struct Progress {
-    pub(crate) leader: Option<NodeId>,
-    pub(crate) members: Vec<NodeId>,
-    pub(crate) commit_index: LogIndex,
-    pub(crate) can_vote: bool,
+pub struct Progress {
+    pub leader: Option<NodeId>,
+    pub members: Vec<NodeId>,
+    pub commit_index: LogIndex,
+    pub can_vote: bool,
     /// Set for a voter that could be recovered instead.
-    pub(crate) usable_log: Option<LogEnd>,
+    pub usable_log: Option<LogEnd>,
 }
 
 /// The end of a peer's log.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum LogEnd {
+pub enum LogEnd {
     At(EntryId),
     /// The term is unknown, so only the commit index can prove that the log is newer.
     AtIndex(LogIndex),
@@ -42,7 +42,7 @@ pub(crate) enum LogEnd {
 
 /// Why the survivor must not be recovered. `by` is a peer's label.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Objection {
+pub enum Objection {
     AlreadyRecovered {
         by: String,
         cluster_id: ClusterId,
@@ -69,7 +69,7 @@ pub(crate) enum Objection {
 }
 
 /// Returns the objection that one answer proves. Ignores nodes in an unrelated cluster or in no cluster.
-pub(crate) fn check_peer(peer: &Peer, report: &Report) -> Option<Objection> {
+pub fn check_peer(peer: &Peer, report: &Report) -> Option<Objection> {
     let by = peer.label.clone();
     let old_cluster = report.old_cluster?;
     if peer.ancestors.contains(&old_cluster) {
@@ -89,11 +89,7 @@ pub(crate) fn check_peer(peer: &Peer, report: &Report) -> Option<Objection> {
 }
 
 /// Returns the objection that all answers prove together. `members` is the survivor's configuration.
-pub(crate) fn check_together(
-    peers: &[Peer],
-    report: &Report,
-    members: Option<&Configuration>,
-) -> Option<Objection> {
+pub fn check_together(peers: &[Peer], report: &Report, members: Option<&Configuration>) -> Option<Objection> {
     let old_members: Vec<_> = peers
         .iter()
         .filter(|peer| peer.cluster_id == report.old_cluster)

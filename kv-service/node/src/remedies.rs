@@ -13,38 +13,38 @@ pub(crate) const PUT_BACK_DIRECTORY: &str = "\
     Otherwise,";
 
 /// The remedy for a running node that has lost its snapshot.
-pub(crate) const AWAIT_SNAPSHOT: &str = "the node serves no data until the leader has sent a new snapshot. If there is no other member that can \
+pub const AWAIT_SNAPSHOT: &str = "the node serves no data until the leader has sent a new snapshot. If there is no other member that can \
      become leader, put back the snapshot file, or restore a backup";
 
 /// The setting names, commands and recovery steps to quote in error messages.
 #[derive(Clone, Copy)]
-pub(crate) struct RemedyTexts {
+pub struct RemedyTexts {
     /// The setting that lists the initial members.
-    pub(crate) list_setting: &'static str,
-    pub(crate) list_noun: &'static str,
-    pub(crate) address_setting: &'static str,
-    pub(crate) name_setting: &'static str,
+    pub list_setting: &'static str,
+    pub list_noun: &'static str,
+    pub address_setting: &'static str,
+    pub name_setting: &'static str,
     /// Why this node may join a cluster but not create one.
-    pub(crate) join_only_reason: &'static str,
+    pub join_only_reason: &'static str,
     /// The steps for a new node.
-    pub(crate) add_new: &'static str,
+    pub add_new: &'static str,
     /// The steps for a member that has lost its directory.
-    pub(crate) replace: &'static str,
+    pub replace: &'static str,
     /// The step that lets a running, empty node replace the member of the same name. Takes the node's name, peer
     /// address and client address.
-    pub(crate) replace_running: fn(&str, &str, &str) -> String,
+    pub replace_running: fn(&str, &str, &str) -> String,
     /// Where to read how to continue without a majority.
-    pub(crate) recovery_help: &'static str,
+    pub recovery_help: &'static str,
     /// The steps for a member that was left out when its cluster was recovered.
-    pub(crate) rejoin: &'static str,
+    pub rejoin: &'static str,
     /// The steps for a restored node that has met a working cluster.
-    pub(crate) join_instead: &'static str,
+    pub join_instead: &'static str,
     /// The steps for a node that needs a reserved id, but that nobody has added.
-    pub(crate) add_first: &'static str,
+    pub add_first: &'static str,
     /// How to correct the list of initial members.
-    pub(crate) correct_list: &'static str,
+    pub correct_list: &'static str,
     /// How to create a cluster although another one expects a member at this address.
-    pub(crate) create_at_once: &'static str,
+    pub create_at_once: &'static str,
     /// Returns the program's own explanation of a reason to wait, if it has a better one than the node.
-    pub(crate) reword: fn(&Reason) -> Option<String>,
+    pub reword: fn(&Reason) -> Option<String>,
 }

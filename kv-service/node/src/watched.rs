@@ -3,7 +3,7 @@
 use tokio::sync::watch;
 
 /// Applies `change`, and wakes the receivers only if the value is different afterwards.
-pub(crate) fn update<T: Copy + PartialEq>(sender: &watch::Sender<T>, change: impl FnOnce(&mut T)) {
+pub fn update<T: Copy + PartialEq>(sender: &watch::Sender<T>, change: impl FnOnce(&mut T)) {
     sender.send_if_modified(|value| {
         let before = *value;
         change(value);

@@ -23,29 +23,29 @@ use super::host::Host;
 use super::peer_records;
 
 /// The parts of a node before its threads and tasks start.
-pub(crate) struct NodeParts<F: Fs> {
-    pub(crate) opened: Opened<F>,
-    pub(crate) files: SideFiles,
-    pub(crate) local: Local,
-    pub(crate) connector: Arc<dyn Connector>,
-    pub(crate) listener: Box<dyn Listener>,
-    pub(crate) transport: raft_net::ExtraOptions,
+pub struct NodeParts<F: Fs> {
+    pub opened: Opened<F>,
+    pub files: SideFiles,
+    pub local: Local,
+    pub connector: Arc<dyn Connector>,
+    pub listener: Box<dyn Listener>,
+    pub transport: raft_net::ExtraOptions,
     /// The maximum number of connections to the peer port.
-    pub(crate) max_incoming: usize,
-    pub(crate) channels: (Sinks, Events),
-    pub(crate) raft: raft_core::Options,
-    pub(crate) snapshots: SnapshotPolicy,
+    pub max_incoming: usize,
+    pub channels: (Sinks, Events),
+    pub raft: raft_core::Options,
+    pub snapshots: SnapshotPolicy,
 }
 
-pub(crate) struct RunningNode<M: StateMachine> {
-    pub(crate) node: NodeHandle<M>,
-    pub(crate) task: NodeTask,
-    pub(crate) log_stats: Arc<LogStats>,
-    pub(crate) log_reserve: Reserve,
-    pub(crate) traffic: Arc<Statistics>,
-    pub(crate) forwarder: Forwarder,
+pub struct RunningNode<M: StateMachine> {
+    pub node: NodeHandle<M>,
+    pub task: NodeTask,
+    pub log_stats: Arc<LogStats>,
+    pub log_reserve: Reserve,
+    pub traffic: Arc<Statistics>,
+    pub forwarder: Forwarder,
     /// Incoming RPC streams from other nodes. See `calls::Server`.
-    pub(crate) streams: mpsc::Receiver<PeerStream>,
+    pub streams: mpsc::Receiver<PeerStream>,
 }
 
 /// The maximum number of accepted streams queued for `calls::Server`.
@@ -54,7 +54,7 @@ const STREAM_BACKLOG: usize = 64;
 impl<F: Fs> NodeParts<F> {
     /// Starts the log and the snapshot store, then the transport and the node's task. Overwrites `hooks.clock` with the
     /// host's clock.
-    pub(crate) fn start<M: StateMachine, H: Host<Fs = F>, S: SnapshotStore + Send + 'static>(
+    pub fn start<M: StateMachine, H: Host<Fs = F>, S: SnapshotStore + Send + 'static>(
         self,
         host: &H,
         state_machine: M,
@@ -110,7 +110,7 @@ impl<F: Fs> NodeParts<F> {
 
 /// If this node is the leader, transfers leadership before shutdown, so that the cluster need not wait for an election
 /// timeout.
-pub(crate) async fn transfer_leadership<M: StateMachine>(node: &NodeHandle<M>, limit: Duration) {
+pub async fn transfer_leadership<M: StateMachine>(node: &NodeHandle<M>, limit: Duration) {
     if node.observe().borrow().role != RoleName::Leader {
         return;
     }

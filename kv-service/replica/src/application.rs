@@ -212,7 +212,7 @@ mod tests {
     use serde::Deserialize;
 
     use super::*;
-    use crate::replica::encoding::encode;
+    use crate::encoding::encode;
 
     #[derive(Clone, Debug, Default, Serialize, Deserialize)]
     struct Sums(Vec<u64>);

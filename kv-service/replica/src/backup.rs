@@ -6,6 +6,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use kv_service_node::data_dir::FlagMarker;
+use kv_service_node::data_dir::populate::{PopulateError, populate, write_single_node_cluster};
 use raft_core::configuration::{Member, MemberRole};
 use raft_core::error::ReadError;
 use raft_core::node::Consistency;
@@ -15,8 +17,6 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::versions::{self, FIRST_CLUSTER_VERSION, VERSIONED_CLUSTER_VERSION};
 use super::{ExtraOptions, Options, Replica, join_blocking, recovery, schemas, terms};
-use crate::node::data_dir::FlagMarker;
-use crate::node::data_dir::populate::{PopulateError, populate, write_single_node_cluster};
 use file::Head;
 
 /// Describes a backup.

@@ -12,6 +12,7 @@ use super::{Application, ExtraOptions, Options, Replica, Simple, StartError};
 /// anything else, assign to the fields.
 ///
 /// ```
+/// # mod kv_service { pub use kv_service_replica as replica; }
 /// use kv_service::replica::{Application, Options, Replica, ReplicaBuilder, Simple, StartError};
 ///
 /// async fn start<A: Application>(options: Options, state: A) -> Result<Replica<Simple<A>>, StartError> {

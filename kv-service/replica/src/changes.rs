@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_service_node::bootstrap::Restore;
+use kv_service_node::reconfiguration::{ReconfigError, change_members, is_retryable};
 use raft_core::configuration::{ChangeError, Configuration, Member, MemberChange, MemberRole};
 use raft_core::error::ProposeError;
 use raft_core::node::NodeHandle;
@@ -12,8 +14,6 @@ use tokio::time::Instant;
 use super::protocol::{Change, NewMember};
 use super::upgrade_snapshot::OldEntries;
 use super::versions;
-use crate::node::bootstrap::Restore;
-use crate::node::reconfiguration::{ReconfigError, change_members, is_retryable};
 
 pub(super) struct MembershipChanger<M: StateMachine> {
     pub(super) node: NodeHandle<M>,

@@ -20,6 +20,8 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_service_node::calls::forward::Forwarder;
+use kv_service_node::catch_up::catch_up;
 use parking_lot::Mutex;
 use raft_core::RoleName;
 use raft_core::configuration::Configuration;
@@ -35,8 +37,6 @@ use super::proof::{Replay, ReplayCheck};
 use super::protocol::{Difference, DigestRequest, Request, UPGRADE_MARK};
 use super::standing::Standing;
 use super::versions;
-use crate::node::calls::forward::Forwarder;
-use crate::node::catch_up::catch_up;
 use round::DigestResponse;
 pub(super) use round::Round;
 pub(super) use verdicts::Verdicts;

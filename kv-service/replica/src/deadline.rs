@@ -17,6 +17,7 @@ tokio::task_local! {
 /// with [`NotLeader`](super::ProposeError::NotLeader), even on a healthy leader.
 ///
 /// ```
+/// # mod kv_service { pub use kv_service_replica as replica; }
 /// # use kv_service::replica::{Application, ProposeError, Replica, Simple, with_call_timeout};
 /// # use std::time::Duration;
 /// # async fn example<A: Application>(replica: Replica<Simple<A>>, command: A::Command) -> Result<(), ProposeError> {

@@ -18,7 +18,7 @@ pub use state_machine::OnDisk;
 use super::commands::OldCommands;
 
 /// An application whose state is in a database. Run it with [`start_on_disk`](super::ReplicaBuilder::start_on_disk), and
-/// test it with `conformance::check` (feature `testing`). The [guide](super::guide::database) replicates SQLite.
+/// test it with `conformance::check` (feature `testing`). The guide `kv_service::replica::guide::database` replicates SQLite.
 ///
 /// Alongside your data, the database stores the id of the last applied log entry. Both are updated in the same
 /// transaction, so after a crash the replica resumes from exactly that entry. A new database must have the same contents

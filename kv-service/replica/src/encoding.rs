@@ -14,12 +14,12 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use kv_service_node::proposals::TAG_BYTES;
 use postcard::{DecodeError, DeserializerError, SerializerError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::digest::variant_checksum;
-use crate::node::proposals::TAG_BYTES;
 
 /// Magic number that identifies a format 1 trailer.
 pub(super) const MAGIC: u64 = u64::from_le_bytes(*b"\xf7kv-app1");

@@ -8,6 +8,7 @@ use std::time::Duration;
 use std::{io, mem};
 
 use async_trait::async_trait;
+use kv_service_node::data_dir::{SNAPSHOTS, is_locked};
 use parking_lot::Mutex;
 use raft_core::error::{Halt, ReadError};
 use raft_core::fs::LOCK_FILE;
@@ -17,8 +18,6 @@ use raft_net::connector::{Accepted, Listener};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinError};
 use tokio::time::sleep;
-
-use crate::node::data_dir::{SNAPSHOTS, is_locked};
 
 /// Why a replica has stopped. See [`Replica::stopped`](super::Replica::stopped).
 #[derive(Clone, Debug, thiserror::Error)]

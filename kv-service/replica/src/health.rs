@@ -4,6 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_service_node::bootstrap::SecondCluster;
+use kv_service_node::calls::forward::Forwarder;
+use kv_service_node::health::{NetworkFault, Problem, ProblemKind, StallDetector, stall_timeout};
 use parking_lot::Mutex;
 use raft_core::RoleName;
 use raft_core::configuration::Configuration;
@@ -17,9 +20,6 @@ use super::schemas::Schemas;
 use super::standing::Standing;
 use super::versions::Versions;
 use super::{Difference, ReadError, Replica, deadline};
-use crate::node::bootstrap::SecondCluster;
-use crate::node::calls::forward::Forwarder;
-use crate::node::health::{NetworkFault, Problem, ProblemKind, StallDetector, stall_timeout};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -2,11 +2,12 @@
 //! replicas, and creates a cluster with them.
 //!
 //! Implement [`Application`], or [`DiskApplication`] if the state is in a database, and start it with a [`ReplicaBuilder`].
-//! The [`guide`] builds, tests and upgrades a complete program. This module requires no Cargo features.
+//! The guide, `kv_service::replica::guide`, builds, tests and upgrades a complete program.
 //!
 //! This example runs three replicas in one process. In production, each machine runs one, with [`Options::new`].
 //!
 //! ```
+//! # mod kv_service { pub use kv_service_replica as replica; }
 //! use kv_service::replica::{Application, Options, ReplicaBuilder};
 //! use serde::{Deserialize, Serialize};
 //!
@@ -52,9 +53,6 @@ mod encoding;
 mod ending;
 mod fingerprint;
 mod gate;
-// The guide's code blocks are parts of programs, which `cargo xtask test library` builds. They are not doctests.
-#[cfg(all(doc, not(doctest)))]
-pub mod guide;
 mod health;
 mod leading;
 mod members;
@@ -97,8 +95,6 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{broadcast, watch};
 use tokio::task::{JoinError, JoinHandle};
 
-pub use crate::node::address::{Address, AddressError};
-pub use crate::node::data_dir::DataDirError;
 pub use application::{Application, Simple};
 pub use backup::{Backup, BackupError, restore_backup};
 pub use builder::ReplicaBuilder;
@@ -110,6 +106,8 @@ pub use disk::conformance;
 pub use disk::{Batch, DatabaseView, DiskApplication, DiskReplica, OnDisk, SnapshotReader, SnapshotWriter};
 pub use ending::Stopped;
 pub use health::CompareError;
+pub use kv_service_node::address::{Address, AddressError};
+pub use kv_service_node::data_dir::DataDirError;
 pub use leading::LeaderTerm;
 pub use members::MemberError;
 pub use old_version::OldVersion;

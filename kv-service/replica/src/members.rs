@@ -6,6 +6,9 @@ pub(super) mod address;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kv_service_node::bootstrap::{GREETING_TIMEOUT, Introduction, MAX_GREETING_TIMEOUT};
+use kv_service_node::calls::forward::{Forwarded, Repeat};
+use kv_service_node::calls::{Message, call_once};
 use raft_core::configuration::{Configuration, Member, MemberRole};
 use raft_core::error::ReadError;
 use raft_core::node::{Consistency, Observation};
@@ -14,11 +17,9 @@ use raft_core::types::NodeId;
 use raft_net::{Dialer, Local};
 use tokio::time::{Instant, timeout_at};
 
-use super::protocol::{Change, NewMember, Request, SupportedVersions};
+use super::protocol::{Change, NewMember, Request};
+use super::versions::Advertised;
 use super::{Address, Replica, deadline, versions};
-use crate::node::bootstrap::{GREETING_TIMEOUT, Introduction, MAX_GREETING_TIMEOUT};
-use crate::node::calls::forward::{Forwarded, Repeat};
-use crate::node::calls::{Message, call_once};
 
 /// Why a membership change did not complete.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -183,7 +184,7 @@ impl<M: StateMachine> Replica<M> {
         let refusal = match Advertised::decode(&response.head) {
             Some(advertised) => advertised.now.too_old_for(members),
             // Every binary supports version 1.
-            None => (application_version(members) > Some(1))
+            None => (versions::application_version(members) > Some(1))
                 .then(|| "the replica does not report its application version".to_owned()),
         };
         refusal.map_or(Ok(()), |reason| Err(MemberError::Refused(format!("at {address}, {reason}"))))

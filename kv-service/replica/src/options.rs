@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_service_node::address::Address;
+use kv_service_node::network::Network;
 use raft_core::driver::SnapshotPolicy;
 use raft_log::LogOptions;
 use raft_net::connector::Connector;
 
 use super::StartError;
-use crate::node::address::Address;
-use crate::node::network::Network;
 
 /// The basic settings for a [`Replica`](super::Replica). See also [`ExtraOptions`].
 #[derive(Clone, Debug)]

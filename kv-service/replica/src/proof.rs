@@ -8,6 +8,7 @@
 //! matches that of a majority of members without alarms. Weaker conditions are unsafe: restarting from a later snapshot
 //! bypasses the check but keeps the wrong state, and replicas with the same bug agree with each other.
 
+use kv_service_node::data_dir::{SideFiles, SmallFile};
 use parking_lot::Mutex;
 use raft_core::node::Hooks;
 use raft_core::state_machine::{Digester, StateMachine};
@@ -18,7 +19,6 @@ use tokio::sync::{oneshot, watch};
 use super::fingerprint::{BYTE_ORDER_ADVICE, Fingerprint};
 use super::protocol::DigestRequest;
 use super::records::RecordFile;
-use crate::node::data_dir::{SideFiles, SmallFile};
 
 /// The stored digest. Field order is part of the file format.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]

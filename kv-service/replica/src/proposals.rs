@@ -10,6 +10,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_service_node::bootstrap::Restore;
+use kv_service_node::calls::forward::{Forwarded, Forwarder, Repeat};
+use kv_service_node::proposals::{LogWindow, Outcome, Proposal, Settled, TAG_BYTES, Tag, Tags};
 use raft_core::driver::Applied;
 use raft_core::error::{ProposeError, ReadError};
 use raft_core::node::{Consistency, NodeHandle, Observation};
@@ -23,9 +26,6 @@ use super::encoding::{TRAILER_BYTES, append_trailer};
 use super::gate::Gate;
 use super::protocol::Request;
 use super::replies::Replies;
-use crate::node::bootstrap::Restore;
-use crate::node::calls::forward::{Forwarded, Forwarder, Repeat};
-use crate::node::proposals::{LogWindow, Outcome, Proposal, Settled, TAG_BYTES, Tag, Tags};
 
 /// The maximum delay between attempts. A leader change triggers an immediate retry.
 const RETRY_DELAY: Duration = Duration::from_millis(20);

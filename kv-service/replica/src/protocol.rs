@@ -5,15 +5,15 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_service_node::calls::forward::Forwarder;
+use kv_service_node::calls::{CallResponse, Message, Verdict};
+use kv_service_node::preference::LeadRequest;
+use kv_service_node::proposals::Attempt;
 use raft_core::types::{LogIndex, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::fingerprint::Fingerprint;
-use crate::node::calls::forward::Forwarder;
-use crate::node::calls::{CallResponse, Message, Verdict};
-use crate::node::preference::LeadRequest;
-use crate::node::proposals::Attempt;
 
 /// The tail of a [`Request::Digest`] on which an upgrade depends.
 pub(super) const UPGRADE_MARK: &[u8] = &[1];

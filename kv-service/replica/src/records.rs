@@ -4,12 +4,11 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use kv_service_node::data_dir::{SideFiles, SmallFile};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
-
-use crate::node::data_dir::{SideFiles, SmallFile};
 
 pub(super) struct RecordFile {
     files: SideFiles,

@@ -8,6 +8,13 @@ use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_service_node::bootstrap::{GREETING_TIMEOUT, Introduction, Statement, ViewQuery};
+use kv_service_node::calls::call_once;
+use kv_service_node::data_dir::{
+    DataDirectory, Opened, Peers, Transition, error_sinks, generate_cluster_id, superseded_file,
+};
+use kv_service_node::network::{anonymous_identity, is_absent};
+use kv_service_node::recovery_check::{Objection, Peer, check_peer};
 use raft_core::fs::StdFs;
 use raft_core::lone_survivor::{Recovery, RecoveryError, Report, recover_alone};
 use raft_core::storage::StoreError;
@@ -20,13 +27,6 @@ use super::comparison::Verdicts;
 use super::health::Health;
 use super::protocol::Request;
 use super::{DataDirError, ExtraOptions, Options, terms};
-use crate::node::bootstrap::{GREETING_TIMEOUT, Introduction, Statement, ViewQuery};
-use crate::node::calls::call_once;
-use crate::node::data_dir::{
-    DataDirectory, Opened, Peers, Transition, error_sinks, generate_cluster_id, superseded_file,
-};
-use crate::node::network::{anonymous_identity, is_absent};
-use crate::node::recovery_check::{Objection, Peer, check_peer};
 
 const SPLIT_BRAIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 

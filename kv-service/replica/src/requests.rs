@@ -4,6 +4,12 @@ use std::future::ready;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kv_service_node::bootstrap::{ClusterView, Restore};
+use kv_service_node::calls::forward::Forwarder;
+use kv_service_node::calls::{Handler, Message, Origin, Responder, Verdict};
+use kv_service_node::data_dir::SideFiles;
+use kv_service_node::preference::{LeadRequest, Obstacle, Preference};
+use kv_service_node::proposals::{Admissions, Attempt};
 use raft_core::configuration::MemberRole;
 use raft_core::driver::Applied;
 use raft_core::error::ProposeError;
@@ -21,12 +27,6 @@ use super::schemas::Schemas;
 use super::standing::Fitness;
 use super::upgrade_snapshot::OldEntries;
 use super::versions::Versions;
-use crate::node::bootstrap::{ClusterView, Restore};
-use crate::node::calls::forward::Forwarder;
-use crate::node::calls::{Handler, Message, Origin, Responder, Verdict};
-use crate::node::data_dir::SideFiles;
-use crate::node::preference::{LeadRequest, Obstacle, Preference};
-use crate::node::proposals::{Admissions, Attempt};
 
 pub(super) struct RequestHandler<M: StateMachine> {
     node: NodeHandle<M>,

@@ -11,6 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_service_node::calls::forward::Forwarder;
+use kv_service_node::data_dir::{SideFiles, SmallFile};
 use parking_lot::Mutex;
 use raft_core::configuration::Configuration;
 use raft_core::error::ProposeError;
@@ -26,8 +28,6 @@ use super::protocol::Request;
 use super::records::RecordFile;
 use super::shape::Shapes;
 use super::versions;
-use crate::node::calls::forward::Forwarder;
-use crate::node::data_dir::{SideFiles, SmallFile};
 
 /// Base timeout for exchanging shapes with a member. The first command after startup waits for this exchange.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_millis(500);

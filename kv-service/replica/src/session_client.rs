@@ -18,6 +18,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// ```
 /// use std::time::Duration;
 ///
+/// # mod kv_service { pub use kv_service_replica as replica; }
 /// use kv_service::replica::{SessionClient, Sessions};
 ///
 /// # #[tokio::main(flavor = "current_thread")]

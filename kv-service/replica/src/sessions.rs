@@ -21,6 +21,7 @@ pub type SessionId = u128;
 /// session for each request that it has in flight.
 ///
 /// ```
+/// # mod kv_service { pub use kv_service_replica as replica; }
 /// use kv_service::replica::{SessionError, Sessions};
 ///
 /// let mut sessions = Sessions::new(1);

@@ -6,6 +6,7 @@
 //! new *program*.
 //!
 //! ```
+//! # mod kv_service { pub use kv_service_replica as replica; }
 //! use kv_service::replica::Application;
 //! use kv_service::replica::simulation::Simulation;
 //! use serde::{Deserialize, Serialize};

@@ -7,6 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_service_node::calls::forward::Forwarder;
+use kv_service_node::catch_up::catch_up;
+use kv_service_node::watched;
 use raft_core::RoleName;
 use raft_core::error::{ProposeError, ReadError};
 use raft_core::node::NodeHandle;
@@ -18,9 +21,6 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::Replica;
 use super::protocol::Request;
-use crate::node::calls::forward::Forwarder;
-use crate::node::catch_up::catch_up;
-use crate::node::watched;
 
 /// How much longer applying may be stuck after a replica has given way for that reason. This doubles each time, because
 /// a leader task's long query looks like a database that hangs, and would otherwise be cancelled on every replica in turn.

@@ -3,6 +3,13 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use kv_service_node::bootstrap::{
+    self, Lookout, Newcomer, Restore, RestoreWatch, Rules, Superseded, SurvivorSearch,
+};
+use kv_service_node::data_dir::{DataDirectory, FORMAT, Opened, Peers};
+use kv_service_node::proposals::Tags;
+use kv_service_node::wiring::{NodeParts, RunningNode};
+use kv_service_node::{Host, Os, calls, disk_space, promise};
 use raft_core::block::Block;
 use raft_core::fs::StdFs;
 use raft_core::node::{self, Hooks, NodeHandle, NodeTask};
@@ -28,13 +35,6 @@ use super::schemas::{Reflection, Schemas};
 use super::stop::Resources;
 use super::upgrade_snapshot::OldEntries;
 use super::{ExtraOptions, Options, Replica, join_blocking, recovery, streams, terms, versions};
-use crate::node::bootstrap::{
-    self, Lookout, Newcomer, Restore, RestoreWatch, Rules, Superseded, SurvivorSearch,
-};
-use crate::node::data_dir::{DataDirectory, FORMAT, Opened, Peers};
-use crate::node::proposals::Tags;
-use crate::node::wiring::{NodeParts, RunningNode};
-use crate::node::{Host, Os, calls, disk_space, promise};
 
 /// Allows renaming, because a replica's name defaults to its address and so changes whenever it moves.
 const RULES: Rules = Rules::any_name(versions::VERSIONED_CLUSTER_VERSION);

@@ -3,10 +3,9 @@
 use std::io;
 use std::path::PathBuf;
 
+use kv_service_node::data_dir::DataDirError;
+use kv_service_node::{Address, StartError as NodeError, with_causes};
 use raft_core::types::{ClusterId, NodeId};
-
-use crate::node::data_dir::DataDirError;
-use crate::node::{Address, StartError as NodeError, with_causes};
 
 /// The reason why a replica cannot start. A failed start can create or repair the data directory, but
 /// changes nothing else in it.

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use kv_service_node::data_dir::DataDirectory;
+use kv_service_node::{calls, peer_records, wiring};
 use parking_lot::Mutex;
 use raft_core::error::Halt;
 use raft_core::state_machine::StateMachine;
@@ -12,8 +14,6 @@ use tokio::time::{Instant, timeout_at};
 
 use super::ending::{self, PortWatcher};
 use super::{Replica, Stopped, deadline};
-use crate::node::data_dir::DataDirectory;
-use crate::node::{calls, peer_records, wiring};
 
 /// How many election timeouts a stop waits for the calls that are on their way. That outlasts a failover.
 const DRAIN_ELECTION_TIMEOUTS: u32 = 10;

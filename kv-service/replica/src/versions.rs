@@ -16,6 +16,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use kv_service_node::calls::forward::Forwarder;
+use kv_service_node::reconfiguration::change_members;
 use parking_lot::Mutex;
 use raft_core::RoleName;
 use raft_core::configuration::{Configuration, MemberChange};
@@ -23,7 +25,7 @@ use raft_core::error::ReadError;
 use raft_core::node::{Consistency, NodeHandle, NodeStatus, Observation};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{NodeId, Term};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -32,8 +34,6 @@ use super::health::state_problem;
 use super::proposals::Proposer;
 use super::protocol::{Difference, Request, SupportedVersions};
 use super::schemas::Schemas;
-use crate::node::calls::forward::Forwarder;
-use crate::node::reconfiguration::change_members;
 
 /// The cluster version while the application version is 1.
 pub(super) const FIRST_CLUSTER_VERSION: u32 = 3;

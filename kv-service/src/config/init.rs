@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 
 use super::machines::parse_host;
+use super::machines::with_host;
 use super::settings::{DEFAULT_CLIENT, SERVICE_DIRECTORY};
 use super::{Address, Location};
 
@@ -60,7 +61,7 @@ impl InitArgs {
 
     /// The client address of each machine.
     pub(crate) fn endpoints(&self) -> Vec<String> {
-        let default = Address(DEFAULT_CLIENT.to_owned());
-        self.machines.iter().map(|machine| default.with_host(&machine.0).0).collect()
+        let default = Address::unchecked(DEFAULT_CLIENT.to_owned());
+        self.machines.iter().map(|machine| with_host(&default, &machine.0).to_string()).collect()
     }
 }

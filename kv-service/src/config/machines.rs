@@ -33,12 +33,12 @@ impl Settings {
         let listen = if is_own_address { own.clone() } else { wildcard(&machines).to_string() };
         for (address, default) in [(&mut self.client, DEFAULT_CLIENT), (&mut self.peer, DEFAULT_PEER)] {
             if address.as_str() == default {
-                *address = address.with_host(&listen);
+                *address = with_host(address, &listen);
             }
         }
-        self.advertise_client.get_or_insert_with(|| self.client.with_host(&own));
-        self.advertise_peer.get_or_insert_with(|| self.peer.with_host(&own));
-        self.join = self.machines.iter().map(|host| self.peer_address().with_host(host)).collect();
+        self.advertise_client.get_or_insert_with(|| with_host(&self.client, &own));
+        self.advertise_peer.get_or_insert_with(|| with_host(&self.peer, &own));
+        self.join = self.machines.iter().map(|host| with_host(self.peer_address(), host)).collect();
         self.join_existing |= !self.machines.contains(&own);
         if !self.has_name && self.name == DEFAULT_NAME {
             self.name = own;
@@ -127,12 +127,10 @@ fn wildcard(machines: &[Machine<'_>]) -> IpAddr {
     addresses.map(|address| unspecified(address.ip())).min().unwrap_or(Ipv4Addr::UNSPECIFIED.into())
 }
 
-impl Address {
-    /// Keeps the port, and replaces the host.
-    pub(crate) fn with_host(&self, host: &str) -> Self {
-        let (_, port) = self.parts();
-        Self(join_host_and_port(host, port))
-    }
+/// Keeps the port, and replaces the host.
+pub(super) fn with_host(address: &Address, host: &str) -> Address {
+    let (_, port) = address.parts();
+    Address::unchecked(join_host_and_port(host, port))
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ pub(crate) struct Socket {
 /// Replaces port 0 in `address` with `number`. Returns `None` if `address` does not use port 0.
 pub(super) fn with_port(address: &Address, number: u16) -> Option<Address> {
     let (host, port) = address.as_str().rsplit_once(':').filter(|_| address.socket_path().is_none())?;
-    (port.parse() == Ok(0_u16)).then(|| Address(format!("{host}:{number}")))
+    (port.parse() == Ok(0_u16)).then(|| Address::unchecked(format!("{host}:{number}")))
 }
 
 /// Replaces port 0 in every address with the port of the best-matching socket.

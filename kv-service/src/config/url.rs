@@ -121,7 +121,7 @@ impl Urls {
         match self.0.first() {
             _ if address.is_empty() => Vec::new(),
             Some(local) if local.address.as_str() == address => self.0.iter().map(Url::to_string).collect(),
-            _ => vec![Url::new(Address(address.to_owned()), self.is_encrypted()).to_string()],
+            _ => vec![Url::new(Address::unchecked(address.to_owned()), self.is_encrypted()).to_string()],
         }
     }
 }

@@ -326,7 +326,9 @@ impl<F: Fs> Daemon<F> {
         let committed = observed.wait_for(|state| state.own_term_committed);
         tokio::select! {
             _ = timeout(LONE_FOUNDER_WAIT + QUIET_START_TIME, committed) => {}
-            superseded = &mut self.background => return Err(superseded.into_error(&self.directory, profile.remedies())),
+            superseded = &mut self.background => {
+                return Err(superseded.into_error(&self.directory, profile.remedies()).into());
+            }
         }
         Ok(self)
     }

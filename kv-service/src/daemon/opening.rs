@@ -179,14 +179,8 @@ async fn reject_foreign_directory(
     let Some((id, cluster_id)) = DataDirectory::identify(directory.fs(), directory.path())? else {
         return Ok(());
     };
-    bootstrap::precheck(
-        directory,
-        local_identity(config, id, cluster_id),
-        rules,
-        config.membership.remedies(),
-        connector,
-    )
-    .await
+    let local = local_identity(config, id, cluster_id);
+    Ok(bootstrap::precheck(directory, local, rules, config.membership.remedies(), connector).await?)
 }
 
 /// Whether this member's recorded addresses differ from its configured ones.

@@ -239,7 +239,7 @@ impl Access {
     }
 
     /// Whether users with the role `root` can authenticate only with a client certificate.
-    pub(crate) fn needs_root_certificate(&self) -> bool {
+    pub fn needs_root_certificate(&self) -> bool {
         self.enabled && !self.users.values().any(|user| user.roles.contains(ROOT) && user.password.is_some())
     }
 
@@ -352,7 +352,7 @@ impl Rights<'_> {
     }
 
     /// The first keys of a transaction that the user may not use, apart from those of its leases.
-    pub(crate) fn first_denied<'t>(self, transaction: &'t Transaction<'_>) -> Option<Keys<'t>> {
+    pub fn first_denied<'t>(self, transaction: &'t Transaction<'_>) -> Option<Keys<'t>> {
         let compared = transaction
             .compare
             .iter()
@@ -428,7 +428,7 @@ impl Rights<'_> {
 
 impl Store {
     /// Whether the user may write all keys of a lease, and therefore renew it.
-    pub(crate) fn may_renew(&self, user: UserId, lease: u64) -> Result<(), AccessError> {
+    pub fn may_renew(&self, user: UserId, lease: u64) -> Result<(), AccessError> {
         if user == UserId::NONE && self.state.keys.leases.keys_of(lease).next().is_none() {
             return Ok(());
         }
@@ -436,7 +436,7 @@ impl Store {
     }
 
     /// Whether the user may read all keys of a lease, and therefore see it in a list.
-    pub(crate) fn may_list(&self, user: UserId, lease: u64) -> Result<(), AccessError> {
+    pub fn may_list(&self, user: UserId, lease: u64) -> Result<(), AccessError> {
         self.access().rights(user)?.check_lease(AccessMode::Read, &self.state.keys.leases, lease)
     }
 }

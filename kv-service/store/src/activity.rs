@@ -9,32 +9,32 @@ use raft_core::metrics::{Counter, Histogram};
 
 /// Counters shared by all copies of a store.
 #[derive(Debug, Default)]
-pub(crate) struct Activity {
+pub struct Activity {
     /// Puts, appends and increments.
-    pub(crate) puts: Counter,
+    pub puts: Counter,
     /// The total key and value bytes in `puts`.
-    pub(crate) put_bytes: Counter,
+    pub put_bytes: Counter,
     /// Delete operations, plus keys deleted with their lease.
-    pub(crate) deletes: Counter,
+    pub deletes: Counter,
     /// Reads and comparisons.
-    pub(crate) ranges: Counter,
+    pub ranges: Counter,
     /// Transactions with more than one comparison or operation.
-    pub(crate) transactions: Counter,
-    pub(crate) granted_leases: Counter,
-    pub(crate) renewed_leases: Counter,
+    pub transactions: Counter,
+    pub granted_leases: Counter,
+    pub renewed_leases: Counter,
     /// Leases that were revoked or have expired.
-    pub(crate) ended_leases: Counter,
-    pub(crate) expired_leases: Counter,
+    pub ended_leases: Counter,
+    pub expired_leases: Counter,
     /// Time taken to write the state to a snapshot or backup.
-    pub(crate) saves: Histogram,
-    pub(crate) is_restoring: AtomicBool,
+    pub saves: Histogram,
+    pub is_restoring: AtomicBool,
     /// The state for the next restore, if it was loaded while its snapshot arrived.
-    pub(crate) early_load: Mutex<Option<super::Claim>>,
+    pub early_load: Mutex<Option<super::Claim>>,
     /// The number of such loads whose state is in memory.
-    pub(crate) early_loads: AtomicUsize,
-    pub(crate) copies: Arc<super::Copies>,
-    pub(crate) memory: super::footprint::MemoryState,
-    pub(crate) roles: super::role_gauges::RoleGauges,
+    pub early_loads: AtomicUsize,
+    pub copies: Arc<super::Copies>,
+    pub memory: super::footprint::MemoryState,
+    pub roles: super::role_gauges::RoleGauges,
 }
 
 impl Activity {

@@ -19,7 +19,7 @@ const CLEAR_ALARM: u8 = 15;
 
 /// An alarm command, added in cluster version 3. It requires root permissions, and is not part of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AlarmCommand {
+pub enum AlarmCommand {
     /// An operator's alarm replaces an automatic one, but not the reverse.
     RaiseAlarm(Alarm),
     /// With `is_automatic` set, this does not clear an alarm raised by an operator.
@@ -27,7 +27,7 @@ pub(crate) enum AlarmCommand {
 }
 
 impl AlarmCommand {
-    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+    pub fn encode(&self, out: &mut Vec<u8>) {
         let (kind, alarm) = match self {
             Self::RaiseAlarm(alarm) => (RAISE_ALARM, alarm),
             Self::ClearAlarm(alarm) => (CLEAR_ALARM, alarm),
@@ -37,14 +37,14 @@ impl AlarmCommand {
     }
 
     /// Decodes an alarm command. Returns `None` for other commands, which are left to `Command`'s decoder.
-    pub(crate) fn parse(command: &[u8]) -> Option<Self> {
+    pub fn parse(command: &[u8]) -> Option<Self> {
         let [VERSION, kind @ (RAISE_ALARM | CLEAR_ALARM), body @ ..] = command else { return None };
         let mut reader = Reader::new(body);
         let alarm = Alarm::read(&mut reader).filter(|_| reader.rest().is_empty())?;
         Some(if *kind == RAISE_ALARM { Self::RaiseAlarm(alarm) } else { Self::ClearAlarm(alarm) })
     }
 
-    pub(crate) fn parse_entry(payload: &[u8]) -> Option<(Envelope, Self)> {
+    pub fn parse_entry(payload: &[u8]) -> Option<(Envelope, Self)> {
         let command = Self::parse(entry::command_of(payload)?)?;
         Some((entry::split(payload).ok()?.0, command))
     }

@@ -12,23 +12,23 @@ const MAX_ALARMS: usize = 64;
 
 /// The alarm type. The discriminants are persisted, so they must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum AlarmKind {
+pub enum AlarmKind {
     NoSpace = 1,
     Corrupt = 2,
 }
 
 /// An alarm raised for one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Alarm {
-    pub(crate) kind: AlarmKind,
-    pub(crate) member: u64,
+pub struct Alarm {
+    pub kind: AlarmKind,
+    pub member: u64,
     /// Whether the cluster raised the alarm, rather than an operator.
-    pub(crate) is_automatic: bool,
+    pub is_automatic: bool,
 }
 
 impl Alarm {
     /// Whether the member detected that its data diverges from the majority's.
-    pub(crate) fn is_divergence(&self) -> bool {
+    pub fn is_divergence(&self) -> bool {
         self.kind == AlarmKind::Corrupt && self.is_automatic
     }
 
@@ -93,7 +93,7 @@ impl Alarms {
 
 /// Publishes the alarms, as of the last applied entry, to other threads.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SharedAlarms(Arc<Published>);
+pub struct SharedAlarms(Arc<Published>);
 
 #[derive(Debug, Default)]
 struct Published {
@@ -103,12 +103,12 @@ struct Published {
 }
 
 impl SharedAlarms {
-    pub(crate) fn list(&self) -> Vec<Alarm> {
+    pub fn list(&self) -> Vec<Alarm> {
         self.0.list.lock().clone()
     }
 
     /// Whether an operator has raised an alarm of this kind.
-    pub(crate) fn is_manual(&self, kind: AlarmKind) -> bool {
+    pub fn is_manual(&self, kind: AlarmKind) -> bool {
         self.0.manual.load(Ordering::Acquire) & (1 << kind as u8) != 0
     }
 

@@ -23,16 +23,16 @@ const COPY_COST_BYTES: u64 = 16 << 10;
 
 /// What a compaction has removed from the history.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Removed {
+pub struct Removed {
     /// The oldest revision that was watchable afterwards.
-    pub(crate) before: u64,
+    pub before: u64,
     /// The memory that a copy keeps allocated.
-    pub(crate) bytes: u64,
+    pub bytes: u64,
 }
 
 /// Copies of the history, taken just before recent compactions. Clones share the same state.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Backlog {
+pub struct Backlog {
     state: Arc<Mutex<State>>,
     replaced: Arc<Notify>,
     outdated: Arc<Notify>,
@@ -52,14 +52,14 @@ impl Backlog {
     }
 
     /// Starts retaining changes from `revision` on. Returns `false` if already started.
-    pub(crate) fn start(&self, revision: u64) -> bool {
+    pub fn start(&self, revision: u64) -> bool {
         let mut state = self.state();
         let was_idle = state.needed_from.is_none();
         state.needed_from.get_or_insert(revision);
         was_idle
     }
 
-    pub(crate) fn stop(&self) {
+    pub fn stop(&self) {
         // Drop the copies after releasing the lock, to avoid blocking the consensus thread.
         let _copies = std::mem::take(&mut *self.state());
     }
@@ -70,7 +70,7 @@ impl Backlog {
     }
 
     /// Waits for [`notify_replaced`](Self::notify_replaced).
-    pub(crate) async fn replaced(&self) {
+    pub async fn replaced(&self) {
         self.replaced.notified().await;
     }
 
@@ -81,7 +81,7 @@ impl Backlog {
     }
 
     /// Waits for [`notify_outdated`](Self::notify_outdated).
-    pub(crate) async fn outdated(&self) {
+    pub async fn outdated(&self) {
         self.outdated.notified().await;
     }
 
@@ -100,14 +100,14 @@ impl Backlog {
     }
 
     /// Returns the history of a copy that contains `revision`, as a variant of `feed`.
-    pub(crate) fn find(&self, feed: &Feed, revision: u64) -> Option<Feed> {
+    pub fn find(&self, feed: &Feed, revision: u64) -> Option<Feed> {
         let state = self.state();
         let contains = |keys: &&Keys| (keys.oldest_watchable()..=keys.revision()).contains(&revision);
         state.copies.iter().map(|(keys, _)| keys).find(contains).map(|keys| feed.with_history(keys.clone()))
     }
 
     /// Removes the copies whose changes all lie before `next`. Returns each as a variant of `feed`.
-    pub(crate) fn take_visited(&self, feed: &Feed, next: &Position) -> Vec<(Feed, Removed)> {
+    pub fn take_visited(&self, feed: &Feed, next: &Position) -> Vec<(Feed, Removed)> {
         let mut state = self.state();
         let visited = state.copies.partition_point(|(keys, _)| keys.revision() < next.revision);
         state.copies.drain(..visited).map(|(keys, removed)| (feed.with_history(keys), removed)).collect()
@@ -118,7 +118,7 @@ impl Backlog {
     ///
     /// If the changes are no longer available (after a snapshot load, for example), moves `next` to the end of `feed`
     /// and returns the first lost revision.
-    pub(crate) fn visit(
+    pub fn visit(
         &self,
         feed: &Feed,
         next: &mut Position,

@@ -10,21 +10,21 @@ use kv_client::command::PasswordHash;
 use subtle::ConstantTimeEq;
 
 /// The highest supported cost. Each increment doubles verification time; at 16, one verification blocks other logins for seconds.
-pub(crate) const MAX_COST: u8 = 16;
-pub(crate) const MIN_COST: u8 = 4;
+pub const MAX_COST: u8 = 16;
+pub const MIN_COST: u8 = 4;
 
 /// etcd's default cost.
-pub(crate) const DEFAULT_COST: u8 = 10;
+pub const DEFAULT_COST: u8 = 10;
 
 const DIGEST_BYTES: usize = 23;
 
 /// bcrypt truncates passwords to this length.
-pub(crate) const MAX_PASSWORD_BYTES: usize = 72;
+pub const MAX_PASSWORD_BYTES: usize = 72;
 
 const BASE64: GeneralPurpose = GeneralPurpose::new(&BCRYPT, NO_PAD.with_decode_allow_trailing_bits(true));
 
 /// Decodes a hash such as `$2a$10$…`.
-pub(crate) fn parse(text: &[u8]) -> Option<PasswordHash> {
+pub fn parse(text: &[u8]) -> Option<PasswordHash> {
     let [b'$', b'2', b'a' | b'b' | b'y', b'$', tens, ones, b'$', rest @ ..] = text else { return None };
     let (salt, digest) = rest.split_at_checked(22)?;
     let digest: [u8; DIGEST_BYTES] = BASE64.decode(digest).ok()?.try_into().ok()?;
@@ -35,19 +35,19 @@ pub(crate) fn parse(text: &[u8]) -> Option<PasswordHash> {
         .filter(is_bcrypt)
 }
 
-pub(crate) fn clamp_cost(cost: u32) -> u8 {
+pub fn clamp_cost(cost: u32) -> u8 {
     cost.clamp(MIN_COST.into(), MAX_COST.into()) as u8
 }
 
 /// The inverse of [`parse`].
-pub(crate) fn encode(hash: &PasswordHash) -> String {
+pub fn encode(hash: &PasswordHash) -> String {
     let [salt, digest] = [&hash.salt, &hash.hash[..DIGEST_BYTES]].map(|bytes| BASE64.encode(bytes));
     format!("$2a${:02}${salt}{digest}", hash.hash[DIGEST_BYTES])
 }
 
 /// Hashes a password with a new salt. Returns `None` if the password is empty, too long for bcrypt, or contains a NUL
 /// byte. bcrypt cycles through the NUL-terminated password, so `"a\0a"` would collide with `"a"`.
-pub(crate) fn hash(password: &str, cost: u8) -> Option<PasswordHash> {
+pub fn hash(password: &str, cost: u8) -> Option<PasswordHash> {
     ((1..=MAX_PASSWORD_BYTES).contains(&password.len()) && !password.contains('\0')).then(|| {
         let (salt, mut hash) = (rand::random(), [0; 32]);
         hash[..DIGEST_BYTES].copy_from_slice(&calculate(password, cost, salt)[..DIGEST_BYTES]);
@@ -61,12 +61,12 @@ fn calculate(password: &str, cost: u8, salt: [u8; 16]) -> [u8; 24] {
     bcrypt::bcrypt(cost.into(), salt, &key)
 }
 
-pub(crate) const fn is_bcrypt(hash: &PasswordHash) -> bool {
+pub const fn is_bcrypt(hash: &PasswordHash) -> bool {
     hash.iterations == 0 && matches!(hash.hash[DIGEST_BYTES], MIN_COST..=MAX_COST)
 }
 
 /// Whether `hash` is the bcrypt hash of this password.
-pub(crate) fn verify(hash: &PasswordHash, password: &str) -> bool {
+pub fn verify(hash: &PasswordHash, password: &str) -> bool {
     if !is_bcrypt(hash) {
         return false;
     }

@@ -6,41 +6,41 @@ use super::keys::{ChangeFilter, Changes, Level, intersections};
 use super::{Found, Store};
 
 /// The store as one user may see it.
-pub(crate) struct View<'a> {
+pub struct View<'a> {
     store: &'a Store,
     user: UserId,
     readable: Vec<KeyRange<'a>>,
 }
 
 impl Store {
-    pub(crate) fn view(&self, user: UserId) -> Result<View<'_>, AccessError> {
+    pub fn view(&self, user: UserId) -> Result<View<'_>, AccessError> {
         Ok(View { store: self, user, readable: self.access_for_reads().rights(user)?.readable_ranges() })
     }
 }
 
 impl View<'_> {
-    pub(crate) fn list_level(&self, prefix: &[u8], from: &[u8], limit: usize) -> Level {
+    pub fn list_level(&self, prefix: &[u8], from: &[u8], limit: usize) -> Level {
         self.with_readable_ranges(prefix, |ranges| {
             self.store.state.keys.list_level(prefix, ranges, from, limit)
         })
     }
 
-    pub(crate) fn changes_of_prefix(&self, prefix: &[u8], filter: ChangeFilter) -> Changes {
+    pub fn changes_of_prefix(&self, prefix: &[u8], filter: ChangeFilter) -> Changes {
         self.with_readable_ranges(prefix, |ranges| self.store.state.keys.recent_changes(ranges, filter))
     }
 
-    pub(crate) fn changes_of_key(&self, key: &[u8], filter: ChangeFilter) -> Result<Changes, AccessError> {
+    pub fn changes_of_key(&self, key: &[u8], filter: ChangeFilter) -> Result<Changes, AccessError> {
         self.check_readable(key)?;
         Ok(self.store.state.keys.versions_of(key, filter))
     }
 
     /// Whether the user may read any key with this prefix, even if none exists.
-    pub(crate) fn can_read_within(&self, prefix: &[u8]) -> bool {
+    pub fn can_read_within(&self, prefix: &[u8]) -> bool {
         self.with_readable_ranges(prefix, |ranges| !ranges.is_empty())
     }
 
     /// Returns the version of `key` written at `revision`, if the store still has it.
-    pub(crate) fn version(&self, key: &[u8], revision: u64) -> Result<Option<Found>, AccessError> {
+    pub fn version(&self, key: &[u8], revision: u64) -> Result<Option<Found>, AccessError> {
         self.check_readable(key)?;
         let keys = &self.store.state.keys;
         let found = self.store.get_at(key, revision.clamp(keys.oldest_revision(), keys.revision()));
@@ -49,7 +49,7 @@ impl View<'_> {
 
     /// Whether `revision` can be undone: the preceding revision has not been compacted, the user may read the
     /// key (or, if `is_prefix` is set, every key with that prefix), and not all changed keys have expired.
-    pub(crate) fn can_undo(&self, key: &[u8], is_prefix: bool, revision: u64) -> bool {
+    pub fn can_undo(&self, key: &[u8], is_prefix: bool, revision: u64) -> bool {
         let end = if is_prefix { prefix_end(key) } else { [key, &[0]].concat() };
         let wanted = KeyRange { start: key, end: &end };
         revision > self.store.state.keys.oldest_revision()

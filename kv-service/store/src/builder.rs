@@ -13,7 +13,7 @@ use super::{Access, Lease, Loaded, VERSION_3};
 const MAX_REVISION: u64 = i64::MAX as u64;
 
 /// Builds a store deterministically from changes, which must be supplied in their original order.
-pub(crate) struct Builder {
+pub struct Builder {
     state: State,
     loading: Loading,
     /// The changes in the revision being built.
@@ -23,7 +23,7 @@ pub(crate) struct Builder {
 
 /// Why an imported change is invalid.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum BuildError {
+pub enum BuildError {
     #[error("revision {found} follows revision {last}, but revisions must be consecutive")]
     Order { found: u64, last: u64 },
     #[error("revision {revision} has a key of {found} bytes (expected 1 to {})", Limits::WIDE.key_bytes)]
@@ -36,7 +36,7 @@ pub(crate) enum BuildError {
 
 impl Builder {
     /// `compacted` is the revision of the last compaction, or 0.
-    pub(crate) fn new(compacted: u64, keep: Keep) -> Self {
+    pub fn new(compacted: u64, keep: Keep) -> Self {
         let mut state = State { cluster_version: VERSION_3, ..State::default() };
         if let oldest @ 2.. = compacted.min(MAX_REVISION) {
             state.keys = Keys::starting_at(oldest - 1);
@@ -45,7 +45,7 @@ impl Builder {
         Self { draft: state.draft(), state, loading: Loading::new(keep), last_revision: 0 }
     }
 
-    pub(crate) fn put(&mut self, pair: KeyValue<'_>) -> Result<(), BuildError> {
+    pub fn put(&mut self, pair: KeyValue<'_>) -> Result<(), BuildError> {
         let revision = pair.meta.mod_revision;
         if !Version::is_valid_meta(pair.meta)
             || pair.meta.version == 0
@@ -61,7 +61,7 @@ impl Builder {
         self.state.keys.load(self.loading.reduce(pair)).ok_or(BuildError::Metadata { revision })
     }
 
-    pub(crate) fn delete(&mut self, revision: u64, key: &[u8]) -> Result<(), BuildError> {
+    pub fn delete(&mut self, revision: u64, key: &[u8]) -> Result<(), BuildError> {
         if self.begin_change(revision, key)? {
             return self
                 .state
@@ -74,7 +74,7 @@ impl Builder {
     }
 
     /// Adds a lease that expires after `remaining_ms`, or after its full TTL if `remaining_ms` is 0.
-    pub(crate) fn add_lease(&mut self, id: u64, ttl_ms: u64, remaining_ms: u64) {
+    pub fn add_lease(&mut self, id: u64, ttl_ms: u64, remaining_ms: u64) {
         // The new store's cluster time starts at 0, so the remaining time is also the deadline.
         self.state.keys.leases.add(Lease {
             id,
@@ -85,7 +85,7 @@ impl Builder {
         });
     }
 
-    pub(crate) fn set_access(&mut self, access: Access) {
+    pub fn set_access(&mut self, access: Access) {
         // An auth revision of 0 means that there were never any users or roles. Snapshots omit that state too.
         if access.revision() > 0 {
             self.state.set_access(access);
@@ -93,12 +93,12 @@ impl Builder {
     }
 
     /// The estimated memory of the store so far, in bytes.
-    pub(crate) fn memory(&self) -> u64 {
+    pub fn memory(&self) -> u64 {
         self.state.keys.memory()
     }
 
     /// Returns the finished store, with `applied` as its applied index.
-    pub(crate) fn finish(mut self, applied: LogIndex) -> Loaded {
+    pub fn finish(mut self, applied: LogIndex) -> Loaded {
         self.commit();
         let history_bytes = self.loading.finish(&mut self.state.keys);
         Loaded::new(State { applied, ..self.state }, &self.loading, history_bytes)

@@ -103,7 +103,7 @@ impl Store {
     ///
     /// Each KiB of compared values counts as one more key. For a read that sorts by value, the size of the values is
     /// estimated from a sample.
-    pub(crate) fn visits(&self, transaction: &Transaction<'_>) -> u64 {
+    pub fn visits(&self, transaction: &Transaction<'_>) -> u64 {
         let keys = &self.state.keys;
         let compared = transaction.compare.iter().map(|comparison| {
             let bytes = if let Target::Value(value) = comparison.target { value.len() as u64 } else { 0 };
@@ -125,7 +125,7 @@ impl Store {
     }
 
     /// Like [`visits`](Self::visits), but for reads of keys that the transaction itself writes. Includes both branches.
-    pub(crate) fn written_key_visits(transaction: &Transaction<'_>) -> u64 {
+    pub fn written_key_visits(transaction: &Transaction<'_>) -> u64 {
         let (mut written, mut reads, mut stack) = (Vec::new(), Vec::new(), vec![transaction]);
         while let Some(Transaction { then, or_else, .. }) = stack.pop() {
             for operation in then.iter().chain(or_else) {
@@ -151,7 +151,7 @@ impl Store {
     }
 
     /// Returns an upper bound on the value bytes that a transaction copies. Includes both branches.
-    pub(crate) fn copied_bytes(&self, transaction: &Transaction<'_>) -> u64 {
+    pub fn copied_bytes(&self, transaction: &Transaction<'_>) -> u64 {
         let (mut by_key, mut stack) = (BTreeMap::<&[u8], (u64, u64)>::new(), vec![transaction]);
         while let Some(Transaction { then, or_else, .. }) = stack.pop() {
             for operation in then.iter().chain(or_else) {
@@ -173,17 +173,17 @@ impl Store {
     }
 
     /// Returns the size of the values that a transaction would return now. May be as slow as running the transaction.
-    pub(crate) fn result_length(&self, transaction: &Transaction<'_>) -> Length {
+    pub fn result_length(&self, transaction: &Transaction<'_>) -> Length {
         transaction::result_length(&self.state.keys, transaction)
     }
 
     /// Whether a read-only transaction costs less than `LONG_COST`.
-    pub(crate) fn is_quick(&self, transaction: &Transaction<'_>) -> bool {
+    pub fn is_quick(&self, transaction: &Transaction<'_>) -> bool {
         is_quick(&self.state.keys, transaction)
     }
 
     /// Returns the cost of renewing a lease, including the permission check.
-    pub(crate) fn renewal_cost(&self, user: UserId, lease: u64) -> u64 {
+    pub fn renewal_cost(&self, user: UserId, lease: u64) -> u64 {
         1 + lease_check_cost(&self.state.keys, self.access().check_cost(user), lease)
     }
 }

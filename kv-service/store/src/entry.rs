@@ -34,34 +34,34 @@ const KNOWN_FLAGS: u8 = WHOLE_RESULTS | WALL_TIME | PROPOSAL_TAG;
 const TAG_RANGE: Range<usize> = 2..18;
 
 /// The maximum size of the payload header that precedes the command.
-pub(crate) const MAX_HEADER_BYTES: usize = ENVELOPE_BYTES + size_of::<u64>();
+pub const MAX_HEADER_BYTES: usize = ENVELOPE_BYTES + size_of::<u64>();
 
 /// The first cluster version that supports envelope flags.
-pub(crate) const VERSION_2: u32 = 2;
+pub const VERSION_2: u32 = 2;
 
 /// The first cluster version that supports alarms and [wide](Command::is_wide) transactions, and that records a
 /// transaction's changes in the order of its operations.
-pub(crate) const VERSION_3: u32 = 3;
+pub const VERSION_3: u32 = 3;
 
 /// The first cluster version with wall-clock timestamps in entries, and with continuous backup format 2.
-pub(crate) const VERSION_5: u32 = 5;
+pub const VERSION_5: u32 = 5;
 
 /// The first cluster version with proposal tags in entries.
-pub(crate) const VERSION_6: u32 = 6;
+pub const VERSION_6: u32 = 6;
 
 /// The first cluster version with limits for roles, and in which a lease records its granter.
-pub(crate) const VERSION_7: u32 = 7;
+pub const VERSION_7: u32 = 7;
 
 /// A decoded entry.
-pub(crate) struct Entry<'a> {
-    pub(crate) envelope: Envelope,
-    pub(crate) wants_whole_results: bool,
-    pub(crate) is_wide: bool,
-    pub(crate) command: Command<'a>,
+pub struct Entry<'a> {
+    pub envelope: Envelope,
+    pub wants_whole_results: bool,
+    pub is_wide: bool,
+    pub command: Command<'a>,
 }
 
 impl<'a> Entry<'a> {
-    pub(crate) fn parse(payload: &'a [u8]) -> Result<Self, CommandError> {
+    pub fn parse(payload: &'a [u8]) -> Result<Self, CommandError> {
         let (envelope, wants_whole_results, command) = split(payload)?;
         Ok(Self {
             envelope,
@@ -95,7 +95,7 @@ pub(super) fn command_of(payload: &[u8]) -> Option<&[u8]> {
 }
 
 /// Encodes the payload header that precedes the command.
-pub(crate) fn encode_header(
+pub fn encode_header(
     envelope: &Envelope,
     wants_whole_results: bool,
     wall_ms: Option<u64>,
@@ -112,13 +112,13 @@ pub(crate) fn encode_header(
 }
 
 /// Adds a proposal tag to an encoded header without a session.
-pub(crate) fn set_tag(header: &mut [u8], tag: [u8; 16]) {
+pub fn set_tag(header: &mut [u8], tag: [u8; 16]) {
     debug_assert_eq!(header[TAG_RANGE], [0; 16], "the tag would overwrite a session");
     header[FLAGS_OFFSET] |= PROPOSAL_TAG;
     header[TAG_RANGE].copy_from_slice(&tag);
 }
 
-pub(crate) fn tag_of(payload: &[u8]) -> Option<&[u8; 16]> {
+pub fn tag_of(payload: &[u8]) -> Option<&[u8; 16]> {
     if payload.get(FLAGS_OFFSET)? & PROPOSAL_TAG == 0 {
         return None;
     }
@@ -126,13 +126,13 @@ pub(crate) fn tag_of(payload: &[u8]) -> Option<&[u8; 16]> {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Timestamps {
+pub struct Timestamps {
     /// The cluster time, or 0 if the entry has none.
-    pub(crate) cluster_micros: u64,
-    pub(crate) wall_ms: Option<u64>,
+    pub cluster_micros: u64,
+    pub wall_ms: Option<u64>,
 }
 
-pub(crate) fn timestamps_of(entry: &EntryRef<'_>) -> Timestamps {
+pub fn timestamps_of(entry: &EntryRef<'_>) -> Timestamps {
     let Some((envelope, _, _)) = split(entry.payload).ok().filter(|_| entry.kind == EntryKind::Normal) else {
         return Timestamps::default();
     };
@@ -151,7 +151,7 @@ pub(super) const fn is_transaction(command: &[u8]) -> bool {
     matches!(command, [_, 1 | 2, ..]) || Command::is_wide(command)
 }
 
-pub(crate) fn non_transaction_command(payload: &[u8]) -> Option<Command<'_>> {
+pub fn non_transaction_command(payload: &[u8]) -> Option<Command<'_>> {
     let (_, _, command) = split(payload).ok()?;
     if is_transaction(command) { None } else { Command::parse(command).ok() }
 }

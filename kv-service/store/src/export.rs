@@ -17,7 +17,7 @@ const ETCD_FORMAT_MIN_VERSION: u32 = 4;
 
 /// A version of a key.
 #[derive(Clone, Copy)]
-pub(crate) enum Record<'a> {
+pub enum Record<'a> {
     Put(KeyValue<'a>),
     Delete { revision: u64, key: &'a [u8] },
 }
@@ -30,14 +30,14 @@ impl<'a> Record<'a> {
         }
     }
 
-    pub(crate) const fn key(self) -> &'a [u8] {
+    pub const fn key(self) -> &'a [u8] {
         match self {
             Self::Put(pair) => pair.key,
             Self::Delete { key, .. } => key,
         }
     }
 
-    pub(crate) const fn revision(self) -> u64 {
+    pub const fn revision(self) -> u64 {
         match self {
             Self::Put(pair) => pair.meta.mod_revision,
             Self::Delete { revision, .. } => revision,
@@ -46,22 +46,22 @@ impl<'a> Record<'a> {
 }
 
 /// A read-only copy of the store, prepared for export.
-pub(crate) struct Export {
+pub struct Export {
     store: Store,
     base: Vec<Version>,
 }
 
 impl Export {
-    pub(crate) fn new(store: &Store) -> Self {
+    pub fn new(store: &Store) -> Self {
         Self { base: base_versions(&store.state.keys), store: store.clone() }
     }
 
-    pub(crate) const fn store(&self) -> &Store {
+    pub const fn store(&self) -> &Store {
         &self.store
     }
 
     /// Visits the versions that were current at the start of the history, then every later change, in revision order.
-    pub(crate) fn visit(&self, mut visit: impl FnMut(Record<'_>) -> io::Result<()>) -> io::Result<()> {
+    pub fn visit(&self, mut visit: impl FnMut(Record<'_>) -> io::Result<()>) -> io::Result<()> {
         let history = self.store.state.keys.history().map(|change| &change.new);
         prefetch::in_groups(self.base.iter().chain(history), |group| {
             prefetch::metadata(group.iter().copied());
@@ -71,14 +71,14 @@ impl Export {
     }
 
     /// Writes a snapshot that omits the records produced by [`visit`](Self::visit).
-    pub(crate) fn write_without_keys(&self, out: &mut impl Write) -> io::Result<()> {
+    pub fn write_without_keys(&self, out: &mut impl Write) -> io::Result<()> {
         let keys = &self.store.state.keys;
         let changes = keys.count_changes_after(keys.history_start());
         snapshot::write(&self.store.state, out, |_| Ok((self.base.len() as u64, changes as u64)))
     }
 
     /// Records the duration of the export in the metrics.
-    pub(crate) fn record_save(&self, time: Duration) {
+    pub fn record_save(&self, time: Duration) {
         self.store.state.activity.saves.record(time);
     }
 }
@@ -94,34 +94,34 @@ fn base_versions(keys: &Keys) -> Vec<Version> {
 }
 
 /// Rebuilds a store from an [`Export`]'s key records and its keyless snapshot.
-pub(crate) struct Import<'a> {
+pub struct Import<'a> {
     restored: Restorer,
     remaining_records: Records<'a>,
 }
 
 impl<'a> Import<'a> {
     /// `without_keys` must supply the output of [`Export::write_without_keys`].
-    pub(crate) fn new(without_keys: &'a mut dyn io::Read, keep: Keep) -> Result<Self, RestoreError> {
+    pub fn new(without_keys: &'a mut dyn io::Read, keep: Keep) -> Result<Self, RestoreError> {
         let mut remaining_records = Records::new(without_keys);
         Ok(Self { restored: Restorer::new(&remaining_records.next()?, keep)?, remaining_records })
     }
 
     /// Adds the next record. Returns `None` if it is inconsistent with the history so far.
-    pub(crate) fn add(&mut self, record: Record<'_>) -> Option<()> {
+    pub fn add(&mut self, record: Record<'_>) -> Option<()> {
         match record {
             Record::Put(pair) => self.restored.add_version(pair),
             Record::Delete { revision, key } => self.restored.add_deletion(revision, key),
         }
     }
 
-    pub(crate) fn finish(self) -> Result<Loaded, RestoreError> {
+    pub fn finish(self) -> Result<Loaded, RestoreError> {
         self.restored.finish(self.remaining_records)
     }
 }
 
 impl Store {
     /// The changes in the newest revision, if they are still in the history.
-    pub(crate) fn newest_changes(&self) -> impl Iterator<Item = Record<'_>> {
+    pub fn newest_changes(&self) -> impl Iterator<Item = Record<'_>> {
         let keys = &self.state.keys;
         keys.changes_in_write_order(keys.revision().max(keys.history_start() + 1), 0)
             .map(|change| Record::from_version(&change.new))
@@ -129,7 +129,7 @@ impl Store {
 
     /// The largest peak-to-trough drop in the size of the live data within the history. Like the storage quota, it
     /// counts keys, values and a fixed overhead per key.
-    pub(crate) fn largest_size_drop(&self) -> u64 {
+    pub fn largest_size_drop(&self) -> u64 {
         let size = |version: &Version| match version.is_tombstone() {
             true => 0,
             false => (version.key().len() + version.value().len()) as u64 + KEY_OVERHEAD_BYTES,
@@ -144,20 +144,20 @@ impl Store {
     }
 
     /// Whether both stores have the same users, roles and leases.
-    pub(crate) fn has_same_users_and_leases(&self, other: &Self) -> bool {
+    pub fn has_same_users_and_leases(&self, other: &Self) -> bool {
         let identity = |lease: super::Lease| (lease.id, lease.granted);
         self.state.access_sum.get() == other.state.access_sum.get()
             && self.leases().map(identity).eq(other.leases().map(identity))
     }
 
     /// Reads the cluster time from the first bytes of a snapshot.
-    pub(crate) fn cluster_time_of_snapshot(mut head: &[u8]) -> Option<u64> {
+    pub fn cluster_time_of_snapshot(mut head: &[u8]) -> Option<u64> {
         let restored = Restorer::new(&Records::new(&mut head).next().ok()?, Keep::Summary).ok()?;
         Some(restored.cluster_time())
     }
 
     /// Whether every member can restore an etcd-format backup without losing information.
-    pub(crate) const fn allows_etcd_format(&self) -> bool {
+    pub const fn allows_etcd_format(&self) -> bool {
         self.state.cluster_version >= ETCD_FORMAT_MIN_VERSION
     }
 }

@@ -1,4 +1,4 @@
-//! Connects the store to [memory control](crate::memory). The store publishes its size, the *footprint*, and receives a
+//! Connects the store to the server's memory control. The store publishes its size, the *footprint*, and receives a
 //! memory budget for applying entries.
 //!
 //! Invariant (no entry kills): applying an entry never causes an OOM kill. The store
@@ -25,24 +25,24 @@ const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A store's size in bytes, counted in the same way as for the storage quota.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub(crate) struct Footprint {
+pub struct Footprint {
     /// The keys, values and leases.
-    pub(crate) live: u64,
+    pub live: u64,
     /// The history, including compacted changes that are not freed yet.
-    pub(crate) history: u64,
+    pub history: u64,
     /// The extra memory that deleting every key would use until the next compaction.
-    pub(crate) deletion: u64,
+    pub deletion: u64,
 }
 
 impl Footprint {
-    pub(crate) const fn size(self) -> u64 {
+    pub const fn size(self) -> u64 {
         self.live + self.history
     }
 }
 
 /// Shared between the store and other threads.
 #[derive(Debug)]
-pub(crate) struct MemoryState {
+pub struct MemoryState {
     live: AtomicU64,
     history: AtomicU64,
     deletion: AtomicU64,
@@ -82,7 +82,7 @@ impl MemoryState {
     }
 
     /// The footprint after the last batch.
-    pub(crate) fn footprint(&self) -> Footprint {
+    pub fn footprint(&self) -> Footprint {
         Footprint {
             live: self.live.load(Relaxed),
             history: self.history.load(Relaxed),
@@ -90,20 +90,20 @@ impl MemoryState {
         }
     }
 
-    pub(crate) fn set_free(&self, bytes: i64) {
+    pub fn set_free(&self, bytes: i64) {
         self.free.store(bytes, Relaxed);
     }
 
-    pub(crate) fn deletion_budget(&self) -> u64 {
+    pub fn deletion_budget(&self) -> u64 {
         self.free.load(Relaxed).max(0).cast_unsigned().max(SMALL_DELETION_BYTES)
     }
 
     /// Whether an entry or a snapshot load is waiting for memory.
-    pub(crate) fn is_waiting(&self) -> bool {
+    pub fn is_waiting(&self) -> bool {
         self.is_waiting.load(Relaxed)
     }
 
-    pub(crate) fn loaded_bytes(&self) -> u64 {
+    pub fn loaded_bytes(&self) -> u64 {
         self.loaded.load(Relaxed)
     }
 
@@ -116,7 +116,7 @@ impl MemoryState {
         is_waiting
     }
 
-    pub(crate) fn build_only_awaited(&self) {
+    pub fn build_only_awaited(&self) {
         self.builds_only_awaited.store(true, Relaxed);
     }
 
@@ -128,13 +128,13 @@ impl MemoryState {
 
 /// A guard that tells the store that a local client is waiting for a result of up to `bytes` bytes.
 #[derive(Debug)]
-pub(crate) struct AwaitedResult {
+pub struct AwaitedResult {
     activity: Arc<Activity>,
     bytes: usize,
 }
 
 impl AwaitedResult {
-    pub(crate) fn new(activity: &Arc<Activity>, bytes: usize) -> Self {
+    pub fn new(activity: &Arc<Activity>, bytes: usize) -> Self {
         activity.memory.awaited.fetch_add(bytes, Relaxed);
         Self { activity: Arc::clone(activity), bytes }
     }
@@ -174,7 +174,7 @@ impl Read for ThrottledReader<'_> {
 
 impl Store {
     /// Like [`deletion_bytes`](Self::deletion_bytes), for all commands of a block.
-    pub(crate) fn block_deletion_bytes(&self, block: &Block) -> u64 {
+    pub fn block_deletion_bytes(&self, block: &Block) -> u64 {
         let entry_bytes = |entry| match parse(&entry) {
             Content::Command(Ok(Entry { command, .. })) => self.deletion_bytes(&command),
             _ => 0,
@@ -200,19 +200,19 @@ impl Store {
         memory.set_waiting(must_wait)
     }
 
-    pub(crate) fn check_permission(&self, user: UserId, command: &Command<'_>) -> Result<(), AccessError> {
+    pub fn check_permission(&self, user: UserId, command: &Command<'_>) -> Result<(), AccessError> {
         self.state.access.rights(user)?.command(command, &self.state.keys.leases)
     }
 
     /// Whether the leader has enough memory to propose the command's deletions. Leaves headroom, because free memory may
     /// shrink before they are applied.
-    pub(crate) fn can_delete(&self, command: &Command<'_>) -> bool {
+    pub fn can_delete(&self, command: &Command<'_>) -> bool {
         let available = self.state.activity.memory.deletion_budget();
         self.state.keys.deletion_bytes() <= available || self.deletion_bytes(command) <= available / 2
     }
 
     /// Estimates the extra memory that a command's deletions use until they are compacted.
-    pub(crate) fn deletion_bytes(&self, command: &Command<'_>) -> u64 {
+    pub fn deletion_bytes(&self, command: &Command<'_>) -> u64 {
         let keys = &self.state.keys;
         let lease_key_count = |lease: u64| keys.leases.key_count(lease) as u64;
         let count = match command {

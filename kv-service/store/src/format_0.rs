@@ -60,17 +60,17 @@ const MAX_VALUE_BYTES: usize = 1 << 20;
 const MAX_SESSIONS: u64 = 10_000;
 
 /// A format 0 entry, translated into a current command.
-pub(crate) struct Entry<'a> {
-    pub(crate) envelope: Envelope,
-    pub(crate) command: Command<'a>,
+pub struct Entry<'a> {
+    pub envelope: Envelope,
+    pub command: Command<'a>,
     /// The maximum number of keys that a range delete removes.
-    pub(crate) limit: Option<u32>,
+    pub limit: Option<u32>,
 }
 
 impl<'a> Entry<'a> {
     /// Decodes an entry. Returns `None` if it is not in format 0.
     #[inline]
-    pub(crate) fn parse(payload: &'a [u8]) -> Option<Self> {
+    pub fn parse(payload: &'a [u8]) -> Option<Self> {
         match payload.split_at_checked(COMMAND_OFFSET)? {
             ([1, 0, envelope @ ..], [1, kind @ 1..=8, body @ ..]) => Self::decode(envelope, *kind, body),
             _ => None,
@@ -204,7 +204,7 @@ pub(super) fn is_header(first: &Record<'_>) -> bool {
 }
 
 /// Whether the snapshot in `reader` has format 0. Reads only its beginning.
-pub(crate) fn is_snapshot(reader: &mut dyn std::io::Read) -> bool {
+pub fn is_snapshot(reader: &mut dyn std::io::Read) -> bool {
     Records::new(reader).next().is_ok_and(|first| is_header(&first))
 }
 

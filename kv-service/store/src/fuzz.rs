@@ -10,26 +10,26 @@ use raft_core::types::Term;
 use super::*;
 
 /// Checks that a node can load the snapshot of a store.
-pub(crate) fn check_snapshot(store: &Store) {
+pub fn check_snapshot(store: &Store) {
     let (mut snapshot, mut loaded) = (Vec::new(), Store::new());
     store.freeze().write_to(&mut snapshot).expect("writing to a Vec cannot fail");
     loaded.restore(&mut &snapshot[..]).expect("a node loads its own snapshot");
     assert_eq!(loaded.checkpoint(), store.checkpoint());
 }
 
-pub(crate) fn empty_store(cluster_version: u32) -> Store {
+pub fn empty_store(cluster_version: u32) -> Store {
     Store::with_state(State { cluster_version, ..State::default() })
 }
 
 /// Builds a block starting at index `first`. Panics if `payloads` is empty.
-pub(crate) fn block(first: u64, payloads: &[impl AsRef<[u8]>]) -> Block {
+pub fn block(first: u64, payloads: &[impl AsRef<[u8]>]) -> Block {
     let mut block = BlockBuilder::new();
     payloads.iter().for_each(|payload| block.push(EntryKind::Normal, &[payload.as_ref()]));
     block.finish(LogIndex(first), Term(1)).expect("the block has an entry")
 }
 
 /// Returns the payloads of three sample logs, which exercise keys, leases and users. Every put writes `value`.
-pub(crate) fn sample_logs(value: &[u8]) -> [Vec<Vec<u8>>; 3] {
+pub fn sample_logs(value: &[u8]) -> [Vec<Vec<u8>>; 3] {
     let (single_op, keys) =
         (|operation| Command::Transaction(Transaction::of(operation)), Keys::Range(KeyRange::default()));
     let transaction = Transaction {

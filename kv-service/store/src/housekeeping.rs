@@ -14,29 +14,29 @@ use super::{Activity, Loaded, State, Store, cost};
 
 /// A snapshot that was decoded before the store restores it: at startup, or while it arrived.
 #[derive(Clone, Debug)]
-pub(crate) struct Preloaded(pub(super) Box<State>);
+pub struct Preloaded(pub(super) Box<State>);
 
 impl Preloaded {
     /// Returns `None` if the snapshot is invalid, leaving the normal restore path to report the error.
-    pub(crate) fn read(reader: &mut dyn Read, activity: &Arc<Activity>) -> Option<Self> {
+    pub fn read(reader: &mut dyn Read, activity: &Arc<Activity>) -> Option<Self> {
         read_state(reader, activity).ok().map(Box::new).map(Self)
     }
 
     /// Like [`read`](Self::read), but does not pause while the node is out of memory.
-    pub(crate) fn read_without_waiting(reader: &mut dyn Read) -> Option<Self> {
+    pub fn read_without_waiting(reader: &mut dyn Read) -> Option<Self> {
         Some(Self(Box::new(Loaded::read(reader, Keep::Everything).ok()?.store.state)))
     }
 }
 
 /// The right to take a [`Preloaded`] state from the thread that loads it. That thread also frees an unclaimed state.
 #[derive(Debug)]
-pub(crate) struct Claim(Sender<Sender<Preloaded>>);
+pub struct Claim(Sender<Sender<Preloaded>>);
 
 /// The loading thread's end of a [`Claim`].
-pub(crate) struct Offer(Receiver<Sender<Preloaded>>);
+pub struct Offer(Receiver<Sender<Preloaded>>);
 
 impl Claim {
-    pub(crate) fn new() -> (Offer, Self) {
+    pub fn new() -> (Offer, Self) {
         let (sender, receiver) = channel();
         (Offer(receiver), Self(sender))
     }
@@ -52,7 +52,7 @@ impl Claim {
 
 impl Offer {
     /// Keeps `state` until it is claimed, the claim is dropped, or `limit` has passed.
-    pub(crate) fn hold(self, state: Preloaded, limit: Duration) {
+    pub fn hold(self, state: Preloaded, limit: Duration) {
         if let Ok(claimant) = self.0.recv_timeout(limit) {
             drop(claimant.send(state));
         }
@@ -67,23 +67,23 @@ pub(super) fn read_state(reader: &mut dyn Read, activity: &Activity) -> Result<S
 
 impl Store {
     /// Makes the next restore use `preloaded` instead of decoding its input. Both must come from the same snapshot.
-    pub(crate) fn with_preloaded(self, preloaded: Option<Preloaded>) -> Self {
+    pub fn with_preloaded(self, preloaded: Option<Preloaded>) -> Self {
         Self { preloaded, ..self }
     }
 
     /// Drops the history. Call this only on a clone of the store, which would otherwise keep old changes in memory
     /// after the original has compacted them.
-    pub(crate) fn forget_history(&mut self) {
+    pub fn forget_history(&mut self) {
         self.state.skip_to(self.state.keys.revision());
     }
 
     /// The part of the history that a compaction at the revision after the oldest would free, in bytes.
-    pub(crate) fn oldest_revision_bytes(&self) -> u64 {
+    pub fn oldest_revision_bytes(&self) -> u64 {
         self.state.keys.oldest_revision_bytes()
     }
 
     /// Frees a batch of compacted changes. Returns whether any remain.
-    pub(crate) fn release_compacted(&mut self) -> bool {
+    pub fn release_compacted(&mut self) -> bool {
         if self.state.keys.count_compacted() > 0 {
             self.release(cost::INLINE_RELEASE_BATCH);
             self.backlog.notify_outdated();
@@ -98,11 +98,11 @@ impl Store {
         memory.publish(&self.state.keys);
     }
 
-    pub(crate) fn plan_relocation(&self) -> Relocation {
+    pub fn plan_relocation(&self) -> Relocation {
         self.state.keys.plan_relocation()
     }
 
-    pub(crate) fn relocate(&mut self, plan: &mut Relocation) -> u64 {
+    pub fn relocate(&mut self, plan: &mut Relocation) -> u64 {
         self.backlog.notify_outdated();
         self.state.keys.relocate(plan)
     }

@@ -29,16 +29,16 @@ use raft_core::types::LogIndex;
 
 use super::hash::HashSum;
 use super::{Access, State, Store, VERSION_5, non_transaction_command, record};
-use crate::store::wall_clock::WallClock;
+use crate::wall_clock::WallClock;
 
 /// The usual size of a journal. Up to this size, it also keeps entries that the backup already has.
-pub(crate) const MAX_JOURNAL_BYTES: usize = 64 << 20;
+pub const MAX_JOURNAL_BYTES: usize = 64 << 20;
 
 /// The size at which a segment is closed. This keeps its buffer within 8 MiB, unless the last batch exceeds 1 MiB.
-pub(crate) const MAX_SEGMENT_BYTES: usize = 7 << 20;
+pub const MAX_SEGMENT_BYTES: usize = 7 << 20;
 
 /// The most that one batch of several entries may add to a segment.
-pub(crate) const MAX_BATCH_BYTES: usize = 24 << 20;
+pub const MAX_BATCH_BYTES: usize = 24 << 20;
 
 /// More than a record's time and block header. In the worst case, each entry has a record of its own.
 const RECORD_OVERHEAD_BYTES: usize = 128;
@@ -49,26 +49,26 @@ const ZERO_SECRET: [u8; 32] = [0; 32];
 
 /// A point in the history of a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct HistoryPoint {
+pub struct HistoryPoint {
     /// The last applied entry.
-    pub(crate) index: u64,
-    pub(crate) revision: u64,
+    pub index: u64,
+    pub revision: u64,
     /// A time at which `index` was the last applied entry, in milliseconds since 1970.
-    pub(crate) time_ms: u64,
+    pub time_ms: u64,
 }
 
 impl HistoryPoint {
-    pub(crate) fn from_store(store: &Store, time_ms: u64) -> Self {
+    pub fn from_store(store: &Store, time_ms: u64) -> Self {
         Self { index: store.state.applied.0, revision: store.state.keys.revision(), time_ms }
     }
 }
 
 #[derive(Debug)]
-pub(crate) struct Record {
-    pub(crate) time_ms: u64,
+pub struct Record {
+    pub time_ms: u64,
     /// Whether the entries may be much older than `time_ms`.
-    pub(crate) is_late: bool,
-    pub(crate) block: Block,
+    pub is_late: bool,
+    pub block: Block,
 }
 
 /// The state hash with the secret zeroed. Users and roles are too expensive to hash after every batch, so they are hashed
@@ -95,19 +95,19 @@ impl LazyHash {
 
 /// Consecutive records, and the state after them.
 #[derive(Clone, Debug)]
-pub(crate) struct Segment<R = Bytes> {
+pub struct Segment<R = Bytes> {
     /// The indexes of the first and the last entry.
-    pub(crate) first: u64,
-    pub(crate) last: u64,
-    pub(crate) revision: u64,
-    pub(crate) cluster_version: u32,
-    pub(crate) records: R,
+    pub first: u64,
+    pub last: u64,
+    pub revision: u64,
+    pub cluster_version: u32,
+    pub records: R,
     hash: LazyHash,
 }
 
 impl Segment {
     /// The state hash at the end of the segment, with the secret zeroed.
-    pub(crate) fn hash(&self) -> u128 {
+    pub fn hash(&self) -> u128 {
         self.hash.get()
     }
 
@@ -131,11 +131,11 @@ impl Segment {
 
 /// The requested entry was already dropped from the journal.
 #[derive(Debug)]
-pub(crate) struct Dropped;
+pub struct Dropped;
 
 /// Clones share the same entries.
 #[derive(Clone, Debug)]
-pub(crate) struct Journal {
+pub struct Journal {
     segments: Arc<Mutex<Segments>>,
     clock: WallClock,
 }
@@ -198,24 +198,24 @@ impl Segments {
 }
 
 impl Journal {
-    pub(crate) fn new(clock: WallClock) -> Self {
+    pub fn new(clock: WallClock) -> Self {
         Self { segments: Arc::default(), clock }.with_max_bytes(MAX_JOURNAL_BYTES)
     }
 
     /// Sets the size of the journal without its surplus.
-    pub(crate) fn with_max_bytes(self, bytes: usize) -> Self {
+    pub fn with_max_bytes(self, bytes: usize) -> Self {
         self.change_retention(|retention| retention.usual_bytes = bytes);
         self
     }
 
     /// Lets the journal grow to `bytes` while the backup lacks its entries.
-    pub(crate) fn allow(&self, bytes: u64) {
+    pub fn allow(&self, bytes: u64) {
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         self.change_retention(|retention| retention.allowed_bytes = bytes);
     }
 
     /// Records that the backup ends at entry `index`.
-    pub(crate) fn set_uploaded(&self, index: u64) {
+    pub fn set_uploaded(&self, index: u64) {
         self.change_retention(|retention| retention.uploaded = index);
     }
 
@@ -229,12 +229,12 @@ impl Journal {
     }
 
     /// The memory that the journal uses beyond its usual size.
-    pub(crate) fn surplus_bytes(&self) -> u64 {
+    pub fn surplus_bytes(&self) -> u64 {
         let segments = self.segments();
         segments.closed_bytes.saturating_sub(segments.retention.usual_bytes) as u64
     }
 
-    pub(crate) const fn clock(&self) -> &WallClock {
+    pub const fn clock(&self) -> &WallClock {
         &self.clock
     }
 
@@ -298,37 +298,37 @@ impl Journal {
     }
 
     /// Marks the node as caught up: from now on, it applies each entry soon after the entry commits.
-    pub(crate) fn set_caught_up(&self) {
+    pub fn set_caught_up(&self) {
         self.segments().has_caught_up = true;
     }
 
     /// The index of the oldest entry in the journal, or of the next entry if the journal is empty.
-    pub(crate) fn first_index(&self) -> u64 {
+    pub fn first_index(&self) -> u64 {
         self.segments().start.as_ref().map_or(0, |(index, _)| *index) + 1
     }
 
     /// The index of the last applied entry, or 0 before the first one.
-    pub(crate) fn last_index(&self) -> u64 {
+    pub fn last_index(&self) -> u64 {
         self.segments().last
     }
 
     /// The last index of the most recent batch that contained a command.
-    pub(crate) fn last_command(&self) -> u64 {
+    pub fn last_command(&self) -> u64 {
         self.segments().last_command
     }
 
-    pub(crate) fn revision(&self) -> u64 {
+    pub fn revision(&self) -> u64 {
         self.segments().revision
     }
 
     /// If `index` is the first entry of the journal, returns the state hash before it.
-    pub(crate) fn hash_before(&self, index: u64) -> Option<u128> {
+    pub fn hash_before(&self, index: u64) -> Option<u128> {
         let start = self.segments().start.clone();
         start.filter(|(before, _)| before + 1 == index).map(|(_, hash)| hash.get())
     }
 
     /// Returns the last index of the newest closed segment, if that segment is full and ends at or after `index`.
-    pub(crate) fn full_segment_end(&self, index: u64) -> Option<u64> {
+    pub fn full_segment_end(&self, index: u64) -> Option<u64> {
         let segments = self.segments();
         let is_full = |segment: &Segment| index <= segment.last && segment.records.len() >= MAX_SEGMENT_BYTES;
         segments.closed.back().filter(|(segment, _)| is_full(segment)).map(|(segment, _)| segment.last)
@@ -336,7 +336,7 @@ impl Journal {
 
     /// Returns the entries from `index` to the end of their segment, closing the segment if it is open. Returns `None` if
     /// `index` has not been applied yet.
-    pub(crate) fn segment(&self, index: u64) -> Result<Option<Segment>, Dropped> {
+    pub fn segment(&self, index: u64) -> Result<Option<Segment>, Dropped> {
         let mut segments = self.segments();
         if index > segments.last {
             return Ok(None);
@@ -379,7 +379,7 @@ fn append(records: &mut Vec<u8>, time: u64, block: &Block) {
     records.extend_from_slice(block.payload());
 }
 
-pub(crate) fn decode(mut bytes: Bytes) -> Result<Vec<Record>, Box<dyn Error + Send + Sync>> {
+pub fn decode(mut bytes: Bytes) -> Result<Vec<Record>, Box<dyn Error + Send + Sync>> {
     let mut records = Vec::new();
     while !bytes.is_empty() {
         let time = bytes.try_get_u64_le()?;
@@ -439,12 +439,12 @@ fn without_secret(access: &Access) -> Option<Access> {
 
 impl Store {
     /// Makes the store record its entries in `journal`.
-    pub(crate) fn with_journal(self, journal: Option<Journal>) -> Self {
+    pub fn with_journal(self, journal: Option<Journal>) -> Self {
         Self { journal, ..self }
     }
 
     /// Zeroes the secret in a copy of the store, so that later journal records can be replayed on top of it.
-    pub(crate) fn without_secret(mut self) -> Self {
+    pub fn without_secret(mut self) -> Self {
         if let Some(access) = without_secret(&self.state.access) {
             self.state.set_access(access);
         }

@@ -25,15 +25,15 @@ use kv_client::command::{KeyMeta, KeyRange, KeyValue, Keys as Selection};
 use super::Footprint;
 use super::hash::HashSum;
 pub(super) use browsing::intersections;
-pub(crate) use browsing::{ChangeFilter, Changes, Level, LevelEntry, Revision};
+pub use browsing::{ChangeFilter, Changes, Level, LevelEntry, Revision};
 pub(super) use compaction::Horizon;
 use history::History;
 pub(super) use history::{Change, Draft};
 pub use leases::{Lease, LeaseList};
 pub(super) use leases::{Leases, granter_id};
-pub(crate) use loading::Keep;
+pub use loading::Keep;
 pub(super) use loading::Loading;
-pub(crate) use relocation::Relocation;
+pub use relocation::Relocation;
 use tree::{Bounds, Tree};
 pub(super) use version::Version;
 
@@ -41,7 +41,7 @@ pub(super) use version::Version;
 const FIRST_REVISION: u64 = 1;
 
 /// The estimated memory overhead of each key and each lease, in bytes.
-pub(crate) const KEY_OVERHEAD_BYTES: u64 = 100;
+pub const KEY_OVERHEAD_BYTES: u64 = 100;
 
 /// The memory overhead of a deleted key: its tombstone, history entry and tree slot, excluding the key bytes.
 const DELETED_KEY_BYTES: u64 = 144;

@@ -41,43 +41,49 @@
 //! An entry without a valid command changes nothing and gets the reply [`Outcome::Malformed`]. An unknown version, kind or
 //! flag stops the node instead, because skipping an entry that newer binaries apply would make the nodes diverge.
 
+#![expect(
+    missing_docs,
+    clippy::missing_errors_doc,
+    reason = "most items are public only for the server, and have comments only where a name says too little"
+)]
+
 mod access;
 mod activity;
 mod alarm_command;
 mod alarms;
 mod backlog;
-pub(crate) mod bcrypt;
+pub mod bcrypt;
 mod browsing;
 mod builder;
 mod content;
 mod cost;
 mod entry;
-pub(crate) mod export;
+pub mod export;
 mod footprint;
-pub(crate) mod format_0;
+pub mod format_0;
 #[cfg(any(test, fuzzing, feature = "testing"))]
-pub(crate) mod fuzz;
+pub mod fuzz;
 mod hash;
 mod housekeeping;
-pub(crate) mod journal;
+pub mod journal;
 mod keys;
 mod loaded;
 mod new_cluster;
 mod pinned_memory;
 mod query;
 mod record;
-pub(crate) mod revision_clock;
+pub mod revision_clock;
 mod role_gauges;
 mod sessions;
 mod snapshot;
 mod state;
 #[cfg(any(test, feature = "testing"))]
-pub(crate) mod testing;
+pub mod testing;
 #[cfg(test)]
 mod tests;
-pub(crate) mod token;
+pub mod token;
 mod transaction;
-pub(crate) mod wall_clock;
+pub mod wall_clock;
 mod watch;
 
 use std::collections::VecDeque;
@@ -94,38 +100,36 @@ use raft_core::state_machine::{ApplyError, StateMachine};
 use raft_core::types::{EntryId, LogIndex};
 
 pub use access::{Access, Rights, SharedAccess};
-pub(crate) use activity::Activity;
-pub(crate) use alarm_command::AlarmCommand;
-pub(crate) use alarms::{Alarm, AlarmKind, SharedAlarms};
-pub(crate) use backlog::{Backlog, Removed};
-pub(crate) use browsing::View;
-pub(crate) use builder::Builder;
+pub use activity::Activity;
+pub use alarm_command::AlarmCommand;
+pub use alarms::{Alarm, AlarmKind, SharedAlarms};
+pub use backlog::{Backlog, Removed};
+pub use browsing::View;
+pub use builder::Builder;
 use content::{Content, changes_to_release, compacts, key_of_put, parse};
-pub(crate) use entry::{
+pub use entry::{
     Entry, MAX_HEADER_BYTES, VERSION_2, VERSION_3, VERSION_5, VERSION_6, VERSION_7, encode_header,
     non_transaction_command, set_tag, tag_of, timestamps_of,
 };
-pub(crate) use footprint::{AwaitedResult, Footprint};
-pub(crate) use housekeeping::{Claim, Offer, Preloaded};
-pub(crate) use keys::prefetch::prefetch_values;
-pub(crate) use keys::{
-    ChangeFilter, Changes, KEY_OVERHEAD_BYTES, Keep, Level, LevelEntry, Relocation, Revision,
-};
+pub use footprint::{AwaitedResult, Footprint};
+pub use housekeeping::{Claim, Offer, Preloaded};
+pub use keys::prefetch::prefetch_values;
+pub use keys::{ChangeFilter, Changes, KEY_OVERHEAD_BYTES, Keep, Level, LevelEntry, Relocation, Revision};
 pub use keys::{Lease, LeaseList};
 use keys::{Version, prefetch};
-pub(crate) use loaded::{Loaded, Summary};
-pub(crate) use pinned_memory::{Copies, CopyGuard};
+pub use loaded::{Loaded, Summary};
+pub use pinned_memory::{Copies, CopyGuard};
 pub use query::{Found, Page};
-pub(crate) use query::{QUICK_KEYS, Sorted};
-pub(crate) use record::SNAPSHOT_FORMAT;
-pub(crate) use role_gauges::RoleGauge;
+pub use query::{QUICK_KEYS, Sorted};
+pub use record::SNAPSHOT_FORMAT;
+pub use role_gauges::RoleGauge;
 pub use sessions::MAX_SESSIONS;
 pub use snapshot::RestoreError;
 use state::State;
-pub(crate) use transaction::MAX_UNPAGED_BYTES;
+pub use transaction::MAX_UNPAGED_BYTES;
 use transaction::{LongResults, Rules};
 pub use watch::{Changed, Position};
-pub(crate) use watch::{Encoded, Events, Feed};
+pub use watch::{Encoded, Events, Feed};
 
 /// The store saves its state hash at every log index that is a multiple of this interval.
 pub const CHECKPOINT_INTERVAL: u64 = 256;
@@ -134,10 +138,10 @@ pub const CHECKPOINT_INTERVAL: u64 = 256;
 pub const CHECKPOINTS_KEPT: usize = 64;
 
 /// The minimum jump in revision and log index when a new cluster starts from existing data.
-pub(crate) const MIN_BUMP: u64 = 1_000_000_000;
+pub const MIN_BUMP: u64 = 1_000_000_000;
 
 /// The highest revision or log index that a restore or a recovery accepts. Clients store these numbers as `i64`.
-pub(crate) const MAX_REVISION_OR_INDEX: u64 = 1 << 62;
+pub const MAX_REVISION_OR_INDEX: u64 = 1 << 62;
 
 /// The result of applying one entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -248,32 +252,32 @@ impl Store {
     }
 
     /// Makes the store keep compacted changes in `backlog` until they have been matched against the watches.
-    pub(crate) fn with_backlog(self, backlog: Backlog) -> Self {
+    pub fn with_backlog(self, backlog: Backlog) -> Self {
         Self { backlog, ..self }
     }
 
     /// Makes the store publish its alarms in `alarms`.
-    pub(crate) fn with_alarms(self, alarms: SharedAlarms) -> Self {
+    pub fn with_alarms(self, alarms: SharedAlarms) -> Self {
         Self { alarms, ..self }
     }
 
     /// Makes the store count its operations in `activity`.
-    pub(crate) fn with_activity(mut self, activity: Arc<Activity>) -> Self {
+    pub fn with_activity(mut self, activity: Arc<Activity>) -> Self {
         self.state.activity = activity;
         self
     }
 
     /// Returns a copy that can apply entries without affecting the node.
-    pub(crate) fn detached(&self) -> Self {
+    pub fn detached(&self) -> Self {
         Self::with_state(self.state.clone()).with_activity(Arc::default())
     }
 
     /// Accounts for the memory that this clone pins, until the guard is dropped.
-    pub(crate) fn register_copy(&self) -> CopyGuard {
+    pub fn register_copy(&self) -> CopyGuard {
         self.state.activity.copies.register(self.state.keys.revisions_in_memory(), self.state.keys.memory())
     }
 
-    pub(crate) const fn cluster_version(&self) -> u32 {
+    pub const fn cluster_version(&self) -> u32 {
         self.state.cluster_version
     }
 
@@ -284,7 +288,7 @@ impl Store {
     }
 
     /// The users and roles that authorize reads. After a restart, they can be newer than the applied state.
-    pub(crate) fn access_for_reads(&self) -> &Arc<Access> {
+    pub fn access_for_reads(&self) -> &Arc<Access> {
         let newest = self.shared_access.newer_than(self.state.applied).unwrap_or(&self.state.access);
         self.shared_access.in_force(newest)
     }
@@ -332,17 +336,17 @@ impl Store {
     }
 
     /// The leases whose ids are at least `from`, in ascending order.
-    pub(crate) fn leases_from(&self, from: u64) -> impl Iterator<Item = Lease> {
+    pub fn leases_from(&self, from: u64) -> impl Iterator<Item = Lease> {
         self.state.keys.leases.iter_from(from)
     }
 
     /// The number of lease changes since the store was created or restored.
-    pub(crate) const fn lease_change_count(&self) -> u64 {
+    pub const fn lease_change_count(&self) -> u64 {
         self.state.keys.leases.change_count()
     }
 
     /// Returns the id of the lease affected by change `number`. Only recent changes are retained.
-    pub(crate) fn changed_lease(&self, number: u64) -> Option<u64> {
+    pub fn changed_lease(&self, number: u64) -> Option<u64> {
         self.state.keys.leases.journal_entry(number)
     }
 
@@ -369,16 +373,12 @@ impl Store {
     }
 
     /// The keys of a lease that are greater than `after`, in ascending order.
-    pub(crate) fn keys_of_lease_after<'a>(
-        &'a self,
-        lease: u64,
-        after: &'a [u8],
-    ) -> impl Iterator<Item = &'a [u8]> {
+    pub fn keys_of_lease_after<'a>(&'a self, lease: u64, after: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
         self.state.keys.leases.keys_from(lease, after).skip_while(move |key| *key == after)
     }
 
     /// The number of keys of a lease, in O(log n).
-    pub(crate) fn count_keys_of_lease(&self, lease: u64) -> u64 {
+    pub fn count_keys_of_lease(&self, lease: u64) -> u64 {
         self.state.keys.leases.key_count(lease) as u64
     }
 
@@ -397,7 +397,7 @@ impl Store {
 
     /// Like [`quick_read`](Self::quick_read), but with the much lower key and byte limits of
     /// [`tiny_range`](Self::tiny_range).
-    pub(crate) fn tiny_read(&self, transaction: &Transaction<'_>) -> Option<Applied> {
+    pub fn tiny_read(&self, transaction: &Transaction<'_>) -> Option<Applied> {
         cost::is_tiny(&self.state.keys, transaction).then(|| self.read(transaction))
     }
 
@@ -412,7 +412,7 @@ impl Store {
 
     /// Like [`read`](Self::read), but aborts with a meaningless result when `is_wanted` returns false. If
     /// `unpaged_limit` is set, ranges are not paginated and the results may total up to that many bytes.
-    pub(crate) fn read_while(
+    pub fn read_while(
         &self,
         transaction: &Transaction<'_>,
         unpaged_limit: Option<usize>,

@@ -10,19 +10,19 @@ use super::{Footprint, RestoreError, State, Stats, Store, format_0};
 
 /// Statistics for a stored state and its full history, including data discarded while loading.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Summary {
-    pub(crate) stats: Stats,
-    pub(crate) footprint: Footprint,
-    pub(crate) users: usize,
+pub struct Summary {
+    pub stats: Stats,
+    pub footprint: Footprint,
+    pub users: usize,
     /// The peak size of the live data over the history. Measured only if the history is discarded while loading.
-    pub(crate) peak_live: u64,
+    pub peak_live: u64,
 }
 
 #[derive(Debug)]
-pub(crate) struct Loaded {
+pub struct Loaded {
     /// Has only the users and roles if loaded with [`Keep::Summary`].
-    pub(crate) store: Store,
-    pub(crate) summary: Summary,
+    pub store: Store,
+    pub summary: Summary,
 }
 
 impl Summary {
@@ -40,7 +40,7 @@ impl From<Store> for Loaded {
 
 impl Loaded {
     /// Reads a snapshot of any format.
-    pub(crate) fn read(reader: &mut dyn Read, keep: Keep) -> Result<Self, RestoreError> {
+    pub fn read(reader: &mut dyn Read, keep: Keep) -> Result<Self, RestoreError> {
         let mut records = Records::new(reader);
         let first = records.next()?.into_owned();
         if format_0::is_header(&first) {
@@ -71,7 +71,7 @@ impl Loaded {
 
 impl Store {
     /// Compacts at the newest revision, as a client would. Use only when preparing a new cluster's initial state.
-    pub(crate) fn compact_to_newest(&mut self) {
+    pub fn compact_to_newest(&mut self) {
         self.state.compact(self.state.keys.revision(), UserId::NONE);
     }
 }

@@ -14,7 +14,7 @@ use super::{Access, Applied, Entry, Lease, MIN_BUMP, Store};
 
 impl Store {
     /// Replaces the token signing key in a copy of a store, so that the copy and the original reject each other's tokens.
-    pub(crate) fn replace_secret(&mut self) {
+    pub fn replace_secret(&mut self) {
         if self.state.access.revision() > 0 {
             let mut access = Access::clone(&self.state.access);
             access.replace_secret(rand::random());
@@ -24,7 +24,7 @@ impl Store {
 
     /// Replaces the users and roles with a newer copy, for when the log entries that changed them have been lost.
     /// Such a copy has no limits, so the roles keep theirs.
-    pub(crate) fn replace_access(&mut self, mut access: Access) {
+    pub fn replace_access(&mut self, mut access: Access) {
         access.set_limits(self.state.access.limits().clone());
         self.state.set_access(access);
     }
@@ -33,7 +33,7 @@ impl Store {
     /// and log indexes after those in the store, so both advance. Otherwise a watch would miss changes, and
     /// fencing tokens, lease ids and session ids would repeat. The whole history is removed, and the users must
     /// log in again. `bump` is the revision increase, if the clock does not decide it now.
-    pub(crate) fn start_new_cluster(&mut self, cluster_version: u32, bump: Option<u64>) {
+    pub fn start_new_cluster(&mut self, cluster_version: u32, bump: Option<u64>) {
         let revision = self.state.keys.revision();
         let revision_bump = bump
             .unwrap_or_else(|| RevisionFloor::of_revision(revision).first_revision(system_ms()) - revision);
@@ -47,7 +47,7 @@ impl Store {
 
     /// Prepares the store for a new cluster that continues the existing revision numbering. The result is the same on
     /// each member. A nonzero `skipped` advances the revision by that amount and discards the history.
-    pub(crate) fn continue_in_new_cluster(&mut self, cluster_version: u32, skipped: u64) {
+    pub fn continue_in_new_cluster(&mut self, cluster_version: u32, skipped: u64) {
         if self.state.access.revision() > 0 {
             let mut access = Access::clone(&self.state.access);
             access.remove_secret();
@@ -63,7 +63,7 @@ impl Store {
     }
 
     /// Applies a command from etcd's WAL, with the permissions of `user` if given.
-    pub(crate) fn replay(&mut self, user: Option<UserId>, command: &Command<'_>) -> Outcome {
+    pub fn replay(&mut self, user: Option<UserId>, command: &Command<'_>) -> Outcome {
         let state = &mut self.state;
         let rights = state.access.rights(user.unwrap_or(UserId::CLUSTER));
         if let Err(error) = rights.and_then(|rights| rights.command(command, &state.keys.leases)) {
@@ -78,7 +78,7 @@ impl Store {
     }
 
     /// Returns the reply to an entry with this payload, if applying it next would change nothing.
-    pub(crate) fn reply_without_effect(&self, term: Term, payload: &[u8]) -> Option<Applied> {
+    pub fn reply_without_effect(&self, term: Term, payload: &[u8]) -> Option<Applied> {
         let entry = Entry::parse(payload).ok()?;
         let mut state = self.state.clone();
         let reply = state.apply_command(EntryId::new(term, state.applied.next()), &Ok(entry)).ok()?;
@@ -89,7 +89,7 @@ impl Store {
     }
 
     /// Extends every lease so that at least `time` remains. The next renewal restores its normal TTL.
-    pub(crate) fn extend_leases(&mut self, time: Duration) {
+    pub fn extend_leases(&mut self, time: Duration) {
         let micros = time.as_micros().min(1 << 62) as u64;
         let new_deadline = self.state.cluster_time + micros;
         for Lease { id, ttl_ms, granted, deadline, .. } in self.state.keys.leases.clone().iter() {

@@ -21,7 +21,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 /// Tracks all copies of one node's store.
 #[derive(Debug)]
-pub(crate) struct Copies {
+pub struct Copies {
     /// Bytes freed by the store since node startup.
     freed: AtomicU64,
     /// The bytes that the store has replaced or deleted, whether freed or still in the history.
@@ -52,7 +52,7 @@ type Key = (u64, u64);
 
 /// Keeps a copy registered until this guard is dropped.
 #[derive(Debug)]
-pub(crate) struct CopyGuard {
+pub struct CopyGuard {
     copies: Arc<Copies>,
     key: Key,
     revisions: [u64; 2],
@@ -83,11 +83,11 @@ impl Copies {
         self.state.lock()
     }
 
-    pub(crate) fn set_quota_share(&self, bytes: u64) {
+    pub fn set_quota_share(&self, bytes: u64) {
         self.quota_share.store(bytes, Relaxed);
     }
 
-    pub(crate) fn set_available(&self, bytes: u64) {
+    pub fn set_available(&self, bytes: u64) {
         self.available.store(bytes, Relaxed);
     }
 
@@ -98,7 +98,7 @@ impl Copies {
         }
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.state().registered.is_empty()
     }
 
@@ -119,7 +119,7 @@ impl Copies {
         self.maybe_pinned.load(Relaxed)
     }
 
-    pub(crate) fn freed(&self) -> u64 {
+    pub fn freed(&self) -> u64 {
         self.freed.load(Relaxed)
     }
 
@@ -136,7 +136,7 @@ impl Copies {
     }
 
     /// An upper bound on the bytes that copies pin.
-    pub(crate) fn pinned_bytes(&self) -> u64 {
+    pub fn pinned_bytes(&self) -> u64 {
         let state = self.state();
         state
             .registered
@@ -152,12 +152,12 @@ impl Copies {
 
 impl CopyGuard {
     /// Whether the pinned total is *large* (see the module docs), and this copy is old enough to be the cause.
-    pub(crate) fn is_large(&self) -> bool {
+    pub fn is_large(&self) -> bool {
         self.exceeds(self.copies.limit().min(self.copies.quota_share.load(Relaxed)) / 2)
     }
 
     /// Like [`is_large`](Self::is_large), but compares with the whole budget.
-    pub(crate) fn is_over_budget(&self) -> bool {
+    pub fn is_over_budget(&self) -> bool {
         self.exceeds(self.copies.limit())
     }
 

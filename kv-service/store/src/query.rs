@@ -13,7 +13,7 @@ use super::Store;
 use super::keys::{Keys, Version};
 
 /// The number of visited keys at which [`Store::quick_range`] stops and returns `None`.
-pub(crate) const QUICK_KEYS: usize = 1000;
+pub const QUICK_KEYS: usize = 1000;
 
 /// Key and byte limits for a *tiny* read, which is cheaper to run inline than to hand off to another thread.
 pub(super) const TINY_KEYS: usize = 64;
@@ -72,9 +72,9 @@ pub struct Page {
 
 /// The size of a list of records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Length {
-    pub(crate) bytes: usize,
-    pub(crate) records: usize,
+pub struct Length {
+    pub bytes: usize,
+    pub records: usize,
 }
 
 impl Length {
@@ -95,31 +95,27 @@ impl Length {
 /// The first keys of a range, in the query's sort order. Each key costs 8 bytes, because its data is shared with the
 /// store.
 #[derive(Debug)]
-pub(crate) struct Sorted {
+pub struct Sorted {
     versions: Box<[Version]>,
     more: bool,
 }
 
 impl Sorted {
-    pub(crate) const fn len(&self) -> usize {
+    pub const fn len(&self) -> usize {
         self.versions.len()
     }
 
     /// Whether more keys match the query.
-    pub(crate) const fn has_more(&self) -> bool {
+    pub const fn has_more(&self) -> bool {
         self.more
     }
 
-    pub(crate) fn get(&self, at: usize) -> Option<KeyValue<'_>> {
+    pub fn get(&self, at: usize) -> Option<KeyValue<'_>> {
         self.versions.get(at).map(Version::pair)
     }
 
     /// The records from position `first` on, as `query` selects them.
-    pub(crate) fn records<'a>(
-        &'a self,
-        query: &'a RangeQuery,
-        first: usize,
-    ) -> impl Iterator<Item = KeyValue<'a>> {
+    pub fn records<'a>(&'a self, query: &'a RangeQuery, first: usize) -> impl Iterator<Item = KeyValue<'a>> {
         self.versions[first..].iter().map(|version| record(version, query))
     }
 }
@@ -151,13 +147,13 @@ impl Store {
     }
 
     /// Counts the keys in the query's range at the newest revision, in O(log n).
-    pub(crate) fn count_current(&self, query: &RangeQuery) -> u64 {
+    pub fn count_current(&self, query: &RangeQuery) -> u64 {
         self.state.keys.count_visited(range_of(query), 0).0
     }
 
     /// Passes the records of a query in key order to `visit`, until it breaks. Ignores `query.limit`. Returns `None` if the
     /// query must visit `max` keys or more.
-    pub(crate) fn visit_range<'a>(
+    pub fn visit_range<'a>(
         &'a self,
         query: &'a RangeQuery,
         max: usize,
@@ -179,14 +175,14 @@ impl Store {
 
     /// Returns the first `limit` keys of a query in the requested order, with their values. Ignores `query.limit`
     /// and the size limits of a page. Needs O(`limit`) memory.
-    pub(crate) fn sorted(&self, query: &RangeQuery, limit: usize) -> Sorted {
+    pub fn sorted(&self, query: &RangeQuery, limit: usize) -> Sorted {
         let found = self.state.keys.first_in_order(query, limit.saturating_add(1));
         Sorted { more: found.len() > limit, versions: found.into_iter().take(limit).cloned().collect() }
     }
 
     /// Like [`quick_range`](Self::quick_range), but returns `None` if the query exceeds [`TINY_KEYS`] or
     /// [`TINY_BYTES`].
-    pub(crate) fn tiny_range(&self, query: &RangeQuery) -> Option<Page> {
+    pub fn tiny_range(&self, query: &RangeQuery) -> Option<Page> {
         if query.order.by == SortBy::Value {
             return None;
         }

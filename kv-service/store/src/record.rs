@@ -50,7 +50,7 @@ pub(super) const END: u8 = 255;
 pub(super) const VERSION: u8 = 1;
 
 /// The newest header version, which identifies the snapshot format.
-pub(crate) const SNAPSHOT_FORMAT: u8 = 5;
+pub const SNAPSHOT_FORMAT: u8 = 5;
 
 /// Size of the prefix of each record: kind, version and body length.
 pub(super) const HEAD_BYTES: usize = 6;
@@ -68,7 +68,7 @@ pub(super) fn head(kind: u8, body_bytes: usize) -> [u8; HEAD_BYTES] {
 #[inline(always)]
 fn small_record<const N: usize>(kind: u8, body: [&[u8]; N]) -> SmallRecord {
     let length = HEAD_BYTES + body.iter().map(|part| part.len()).sum::<usize>();
-    let mut record: SmallRecord = smallvec::from_elem(0, length);
+    let mut record = SmallRecord::from_elem(0, length);
     let bytes = &mut record[..];
     bytes[..HEAD_BYTES].copy_from_slice(&head(kind, length - HEAD_BYTES));
     let mut at = HEAD_BYTES;

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::journal::HistoryPoint;
 
 /// The start of 2026. This code was written later, so a clock that shows an earlier time is wrong.
-pub(crate) const MIN_PLAUSIBLE_TIME_MS: u64 = 1_767_225_600_000;
+pub const MIN_PLAUSIBLE_TIME_MS: u64 = 1_767_225_600_000;
 
 /// What a store that is ahead of the clock skips. It passes a week of 16,000 revisions per second.
 pub(super) const BLIND_SKIP: u64 = 10_000_000_000;
@@ -26,7 +26,7 @@ const TICKS_PER_MS: u64 = 100;
 const LONG_REVISION: u64 = 10_u64.pow(14);
 
 /// Reads the clock that applies to a store at `revision`.
-pub(crate) const fn read(revision: u64, time_ms: u64) -> u64 {
+pub const fn read(revision: u64, time_ms: u64) -> u64 {
     if revision < LONG_REVISION {
         time_ms.saturating_sub(MIN_PLAUSIBLE_TIME_MS) * TICKS_PER_MS
     } else {
@@ -36,19 +36,19 @@ pub(crate) const fn read(revision: u64, time_ms: u64) -> u64 {
 
 /// What a backup tells about the revisions that a new cluster must pass. The field order is part of the on-disk format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RevisionFloor {
+pub struct RevisionFloor {
     /// The highest revision in the backup.
-    pub(crate) highest_used: u64,
+    pub highest_used: u64,
     /// The most by which a revision is known to have been ahead of the clock. Revisions never grow faster than the clock,
     /// so the sum of both also passes those that were not backed up, and those of an earlier restore.
     lead: u64,
     /// A clock that shows an earlier time is wrong.
-    pub(crate) earliest_ms: u64,
+    pub earliest_ms: u64,
 }
 
 impl RevisionFloor {
     /// For a state that has no timestamp.
-    pub(crate) const fn of_revision(revision: u64) -> Self {
+    pub const fn of_revision(revision: u64) -> Self {
         // An operator's bump, or a restore by release 0.1.10, can put a store ahead of a correct clock.
         let ticks = revision.saturating_sub(10 * BLIND_SKIP);
         let earliest_ms = if revision < LONG_REVISION {
@@ -60,7 +60,7 @@ impl RevisionFloor {
     }
 
     /// For a continuous backup.
-    pub(crate) fn of_restore_points(points: impl Iterator<Item = HistoryPoint> + Clone) -> Self {
+    pub fn of_restore_points(points: impl Iterator<Item = HistoryPoint> + Clone) -> Self {
         let highest_used = points.clone().map(|point| point.revision).max().unwrap_or(0);
         let mut floor = Self { highest_used, lead: 0, earliest_ms: 0 };
         for HistoryPoint { revision, time_ms, .. } in points {
@@ -71,7 +71,7 @@ impl RevisionFloor {
     }
 
     /// The first revision of a cluster that starts at `now_ms`.
-    pub(crate) const fn first_revision(&self, now_ms: u64) -> u64 {
+    pub const fn first_revision(&self, now_ms: u64) -> u64 {
         let by_clock = read(self.highest_used, now_ms) + self.lead;
         if by_clock > self.highest_used {
             return by_clock;

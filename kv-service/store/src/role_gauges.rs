@@ -17,15 +17,15 @@ use super::state::State;
 
 /// One role that has a limit.
 #[derive(Debug)]
-pub(crate) struct RoleGauge {
-    pub(crate) role: String,
-    pub(crate) limits: RoleLimits,
+pub struct RoleGauge {
+    pub role: String,
+    pub limits: RoleLimits,
     /// The last measured usage, in bytes.
-    pub(crate) used: AtomicU64,
+    pub used: AtomicU64,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct RoleGauges {
+pub struct RoleGauges {
     /// Lets a cluster without limits skip the locks.
     has_limits: AtomicBool,
     by_user: RwLock<BTreeMap<UserId, Arc<Vec<Arc<RoleGauge>>>>>,
@@ -49,7 +49,7 @@ struct Scheduled {
 
 impl RoleGauges {
     /// The roles whose limits apply to a user.
-    pub(crate) fn of(&self, user: UserId) -> Option<Arc<Vec<Arc<RoleGauge>>>> {
+    pub fn of(&self, user: UserId) -> Option<Arc<Vec<Arc<RoleGauge>>>> {
         if !self.has_limits.load(Relaxed) {
             return None;
         }

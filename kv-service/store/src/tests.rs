@@ -1,10 +1,7 @@
-mod commands;
-mod conformance;
 mod costs;
 mod memory;
 mod random_logs;
 mod reading;
-mod sessions;
 mod snapshots;
 mod version_2;
 mod version_3;
@@ -14,11 +11,11 @@ use std::assert_matches;
 
 use bytes::Bytes;
 use kv_client::command::{
-    AccessChange, Command, ENVELOPE_BYTES, Envelope, Operation, Outcome, SessionTag, Transaction, UserId,
+    AccessChange, Command, ENVELOPE_BYTES, Operation, Outcome, SessionTag, Transaction,
 };
-use raft_core::block::{Block, BlockBuilder, EntryKind};
+use raft_core::block::EntryKind;
 use raft_core::state_machine::StateMachine;
-use raft_core::types::{LogIndex, Term};
+use raft_core::types::LogIndex;
 
 use super::testing::*;
 use super::{Access, Applied, CHECKPOINT_INTERVAL, CHECKPOINTS_KEPT, Store, StoreError};

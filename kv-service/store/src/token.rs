@@ -8,7 +8,7 @@ use super::Access;
 
 /// Creates a token for a user. The token is valid on all nodes until the user's password changes.
 /// The login time `issued` (Unix seconds), if given, lets the token expire.
-pub(crate) fn timestamped_token(access: &Access, user: UserId, issued: Option<u64>) -> Option<Secret> {
+pub fn timestamped_token(access: &Access, user: UserId, issued: Option<u64>) -> Option<Secret> {
     let key = hmac::Key::new(hmac::HMAC_SHA256, access.secret()?);
     let signature = hmac::sign(&key, &signing_input(access, user, issued)?);
     let signature: String = signature.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
@@ -17,12 +17,12 @@ pub(crate) fn timestamped_token(access: &Access, user: UserId, issued: Option<u6
 }
 
 /// Returns the user of a valid token. The caller checks whether the token has expired.
-pub(crate) fn user_of(access: &Access, text: &str) -> Option<UserId> {
+pub fn user_of(access: &Access, text: &str) -> Option<UserId> {
     verify(access, text).map(|(user, _issued)| user)
 }
 
 /// Verifies a token and returns its user and, if present, its login time.
-pub(crate) fn verify(access: &Access, text: &str) -> Option<(UserId, Option<u64>)> {
+pub fn verify(access: &Access, text: &str) -> Option<(UserId, Option<u64>)> {
     let (login, signature) = text.split_once('.')?;
     let (user, issued) = match login.split_once('-') {
         Some((user, issued)) => (user, Some(u64::from_str_radix(issued, 16).ok()?)),
@@ -50,7 +50,7 @@ fn signing_input(access: &Access, user: UserId, issued: Option<u64>) -> Option<V
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::testing::access_with_user;
+    use crate::testing::access_with_user;
 
     #[test]
     fn the_time_of_a_token_can_be_neither_changed_nor_removed() {

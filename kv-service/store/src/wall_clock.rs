@@ -13,7 +13,7 @@ use raft_core::node::Clock;
 use raft_core::time::Time;
 
 /// Clocks within this tolerance count as equal. Object stores report only whole seconds.
-pub(crate) const TOLERANCE_MS: u64 = 2000;
+pub const TOLERANCE_MS: u64 = 2000;
 
 /// A *step* is a jump of the system clock by more than this, relative to the monotonic clock.
 const STEP_MS: u64 = 500;
@@ -22,15 +22,15 @@ const STEP_MS: u64 = 500;
 const ACCEPT_AFTER: Duration = Duration::from_secs(60);
 
 /// Returns milliseconds since 1970.
-pub(crate) type SystemClock = Arc<dyn Fn() -> u64 + Send + Sync>;
+pub type SystemClock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
-pub(crate) fn system_ms() -> u64 {
+pub fn system_ms() -> u64 {
     UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64)
 }
 
 /// The system clock, cross-checked as described in the module documentation. Clones share their state.
 #[derive(Clone)]
-pub(crate) struct WallClock {
+pub struct WallClock {
     system: SystemClock,
     monotonic: Clock,
     state: Arc<Mutex<State>>,
@@ -70,19 +70,19 @@ fn millis(time: Time) -> i64 {
 }
 
 impl WallClock {
-    pub(crate) fn new(system: SystemClock, monotonic: Clock) -> Self {
+    pub fn new(system: SystemClock, monotonic: Clock) -> Self {
         let offset = system().cast_signed() - millis(monotonic.now());
         let state = State { offset, step: None, verdict: Verdict::Unchecked, last_ms: 0 };
         Self { system, monotonic, state: Arc::new(Mutex::new(state)) }
     }
 
     /// The raw system time. Never base an irreversible decision on it.
-    pub(crate) fn unchecked_ms(&self) -> u64 {
+    pub fn unchecked_ms(&self) -> u64 {
         (self.system)()
     }
 
     /// The current time, or `None` while the clocks contradict each other.
-    pub(crate) fn now_ms(&self) -> Option<u64> {
+    pub fn now_ms(&self) -> Option<u64> {
         let (mut state, now) = self.read();
         if state.step.is_some() {
             return None;
@@ -92,25 +92,25 @@ impl WallClock {
     }
 
     /// Like [`now_ms`](Self::now_ms), but ignores a step that is not accepted yet.
-    pub(crate) fn ms_ignoring_step(&self) -> Option<u64> {
+    pub fn ms_ignoring_step(&self) -> Option<u64> {
         let (state, now) = self.read();
         state.accepted_ms(now)
     }
 
-    pub(crate) fn is_confirmed(&self) -> bool {
+    pub fn is_confirmed(&self) -> bool {
         let (state, _) = self.read();
         state.verdict == Verdict::Confirmed && state.step.is_none()
     }
 
     /// Whether the node is trusting its own clock despite skew against the backup target.
-    pub(crate) fn is_skewed(&self) -> bool {
+    pub fn is_skewed(&self) -> bool {
         self.read().0.verdict == Verdict::Skewed
     }
 
     /// Records whether the backup target's clock agrees with the system clock. If `accept_skew` is set, a disagreement
     /// in the first comparison is accepted without waiting for `ACCEPT_AFTER`. The caller sets it if the clocks were
     /// already known to differ before this process started, or if they have never been compared.
-    pub(crate) fn record_comparison(&self, agrees: bool, accept_skew: bool) {
+    pub fn record_comparison(&self, agrees: bool, accept_skew: bool) {
         let (mut state, now) = self.read();
         match (state.step, agrees, state.verdict) {
             // The clocks disagreed before the step and agree now, so the step was a correction. Agreement alone would

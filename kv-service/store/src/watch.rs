@@ -44,13 +44,13 @@ pub struct Changed {
 }
 
 /// Like [`Changed`], for an etcd watch, which gets all changes of a revision in execution order.
-pub(crate) struct Events {
+pub struct Events {
     /// The records in the format of [`ChangeRecord`].
-    pub(crate) records: Vec<u8>,
+    pub records: Vec<u8>,
     /// The first revision not yet read completely.
-    pub(crate) next: u64,
+    pub next: u64,
     /// How many changes in revision `next` have already been visited.
-    pub(crate) visited: u64,
+    pub visited: u64,
 }
 
 impl Store {
@@ -71,13 +71,13 @@ impl Store {
     }
 
     /// Returns a feed that can serve every watch, in constant time.
-    pub(crate) fn feed(&self) -> Feed {
+    pub fn feed(&self) -> Feed {
         self.make_feed(self.state.keys.clone(), true)
     }
 
     /// Returns a history-only feed for watches that have caught up. It is cheaper to keep alive than a full feed, which
     /// shares the key tree with the store and so forces writes to copy tree nodes.
-    pub(crate) fn history_feed(&self) -> Feed {
+    pub fn history_feed(&self) -> Feed {
         self.make_feed(self.state.keys.clone_history(), false)
     }
 
@@ -89,7 +89,7 @@ impl Store {
 
 /// A copy of what watches need from the store, for other threads.
 #[derive(Clone, Debug)]
-pub(crate) struct Feed {
+pub struct Feed {
     pub(super) keys: Keys,
     has_keys: bool,
     access: Arc<Access>,
@@ -104,16 +104,16 @@ const CACHE_CAPACITY: usize = 16;
 
 /// [`Events`] as gRPC responses, shared by all watches with the same query. They cover only complete revisions.
 #[derive(Clone, Debug)]
-pub(crate) struct Encoded {
-    pub(crate) bytes: Bytes,
+pub struct Encoded {
+    pub bytes: Bytes,
     /// The revision of the last event, if there is one.
-    pub(crate) last: Option<u64>,
+    pub last: Option<u64>,
     /// The first revision not yet read completely.
-    pub(crate) next: u64,
+    pub next: u64,
 }
 
 impl Feed {
-    pub(crate) fn revision(&self) -> u64 {
+    pub fn revision(&self) -> u64 {
         self.keys.revision()
     }
 
@@ -125,13 +125,13 @@ impl Feed {
 
     /// Returns the feed's revision and freed-bytes counter, which a later feed can compare itself with in
     /// `has_few_changes_since`.
-    pub(crate) fn mark(&self) -> (u64, u64) {
+    pub fn mark(&self) -> (u64, u64) {
         (self.revision(), self.freed)
     }
 
     /// Whether only a few changes were added or freed since an earlier feed's [`mark`](Self::mark). If so, matching the
     /// new changes and dropping the earlier feed are both cheap.
-    pub(crate) fn has_few_changes_since(&self, (revision, freed): (u64, u64)) -> bool {
+    pub fn has_few_changes_since(&self, (revision, freed): (u64, u64)) -> bool {
         const FEW_CHANGES: usize = 32;
         const FEW_BYTES: u64 = 256 << 10;
         revision >= self.keys.history_start()
@@ -140,7 +140,7 @@ impl Feed {
     }
 
     /// Accounts for the memory that this feed pins, until the guard is dropped.
-    pub(crate) fn register_copy(&self) -> CopyGuard {
+    pub fn register_copy(&self) -> CopyGuard {
         let history = self.keys.history_bytes() + self.keys.compacted_bytes();
         self.copies.register(
             self.keys.revisions_in_memory(),
@@ -149,17 +149,17 @@ impl Feed {
     }
 
     /// The oldest revision from which every watch can start.
-    pub(crate) const fn oldest_watchable(&self) -> u64 {
+    pub const fn oldest_watchable(&self) -> u64 {
         self.keys.oldest_watchable()
     }
 
     /// The oldest revision that can be read.
-    pub(crate) const fn oldest_revision(&self) -> u64 {
+    pub const fn oldest_revision(&self) -> u64 {
         self.keys.oldest_revision()
     }
 
     /// Caches a query's events, unless they are too large.
-    pub(crate) fn cache_events(&self, query: &WatchQuery, events: &Encoded) {
+    pub fn cache_events(&self, query: &WatchQuery, events: &Encoded) {
         if events.bytes.len() <= 2 * MAX_RECORD_BYTES {
             let mut cache = self.cache.lock();
             if cache.len() == CACHE_CAPACITY {
@@ -169,19 +169,19 @@ impl Feed {
         }
     }
 
-    pub(crate) fn cached_events(&self, query: &WatchQuery) -> Option<Encoded> {
+    pub fn cached_events(&self, query: &WatchQuery) -> Option<Encoded> {
         let cache = self.cache.lock();
         cache.iter().rev().find(|(known, _)| known == query).map(|(_, events)| events.clone())
     }
 
     /// Whether the user may read the watched keys.
-    pub(crate) fn may_watch(&self, user: UserId, query: &WatchQuery) -> Result<(), AccessError> {
+    pub fn may_watch(&self, user: UserId, query: &WatchQuery) -> Result<(), AccessError> {
         self.access.may_watch(user, query)
     }
 
     /// See [`Store::changes`]. A history-only feed returns `None` for queries that start before
     /// [`oldest_watchable`](Self::oldest_watchable).
-    pub(crate) fn changes(&self, query: &WatchQuery) -> Option<Changed> {
+    pub fn changes(&self, query: &WatchQuery) -> Option<Changed> {
         match self.has_keys {
             true => self.keys.changes(query),
             false => (query.revision >= self.oldest_watchable())
@@ -191,7 +191,7 @@ impl Feed {
 
     /// Like [`changes`](Self::changes), but resumes by offset instead of by key, skipping `visited` changes of the first
     /// revision. Events at revision `compacted` omit the previous version.
-    pub(crate) fn events(&self, query: &WatchQuery, visited: u64, compacted: u64) -> Option<Events> {
+    pub fn events(&self, query: &WatchQuery, visited: u64, compacted: u64) -> Option<Events> {
         let revisions = match self.has_keys {
             true => self.keys.revisions_to_search(query)?,
             false => (query.revision >= self.oldest_watchable()).then_some(query.revision..=u64::MAX)?,
@@ -220,7 +220,7 @@ impl Feed {
 
 impl Access {
     /// Whether the user may read the watched keys.
-    pub(crate) fn may_watch(&self, user: UserId, query: &WatchQuery) -> Result<(), AccessError> {
+    pub fn may_watch(&self, user: UserId, query: &WatchQuery) -> Result<(), AccessError> {
         self.rights(user)?.read(Selection::Range(KeyRange { start: &query.start, end: &query.end }))
     }
 }

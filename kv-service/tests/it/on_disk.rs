@@ -7,15 +7,27 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use super::TestSite;
-use crate::cluster::eventually;
+use crate::cluster::{eventually, free_addresses};
 
 const KEYS: u64 = 50;
+
+/// The processes' directories and addresses. The first three addresses are the initial members.
+struct TestSite {
+    dir: TempDir,
+    addresses: Vec<String>,
+}
+
+impl TestSite {
+    fn new(count: usize) -> Self {
+        Self { dir: tempfile::tempdir().expect("a temporary directory"), addresses: free_addresses(count) }
+    }
+}
 
 struct Process {
     child: Child,

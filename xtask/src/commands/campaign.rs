@@ -101,6 +101,9 @@ impl Step {
             Self::Cargo => {
                 let crates = [
                     "kv-service",
+                    "kv-service-node",
+                    "kv-service-replica",
+                    "kv-service-store",
                     "kv-client",
                     "raft-core",
                     "raft-log",
@@ -185,7 +188,7 @@ impl Step {
 /// Each round overwrites the history of the previous one, which has passed.
 fn replica_commands(seeds: &str, first_seed: u64) -> Vec<String> {
     let history = format!("\"${{CARGO_TARGET_DIR:-$PWD/target}}/replica-history-{first_seed}.jsonl\"");
-    let test = "cargo xtask test --slow -p kv-service -- --test replica_faults -- --nocapture";
+    let test = "cargo xtask test --slow -p kv-service-replica -- --test replica_faults -- --nocapture";
     vec![
         format!("KV_SEEDS={seeds} KV_HISTORY={history} {test}"),
         format!("cargo run --manifest-path xtask/porcupine/Cargo.toml -- {history}"),

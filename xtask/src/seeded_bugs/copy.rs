@@ -1,7 +1,7 @@
 //! Builds a copy of the crates that contains all seeded bugs, which are deliberate bugs that the simulators must
 //! detect. An environment variable enables one of these bugs when a program starts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::ops::Range;
 use std::os::unix::fs::symlink;
@@ -10,8 +10,11 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, anyhow, ensure};
 
-use super::{Bug, CatalogueError, Edit, RAFT_CRATES, SERVICE_CRATES, catalogue_path, parse, plant};
-use crate::{build, command, workspace};
+use super::{
+    Bug, CatalogueError, Edit, RAFT_CRATES, REPLICA_CRATE, SERVICE_CRATES, catalogue_path, parse, plant,
+};
+use crate::workspace::{self, Package};
+use crate::{build, command};
 
 /// The environment variable with the name of the enabled bug.
 const BUG_ENV_VAR: &str = "SEEDED_BUG";
@@ -19,7 +22,7 @@ const BUG_ENV_VAR: &str = "SEEDED_BUG";
 /// Appended to each copied crate's version, so that cargo does not confuse its artifacts with the original's.
 const VERSION_SUFFIX: &str = "+seeded";
 
-/// The test target of kv-service that must detect the bugs in its module `replica`.
+/// The test target that must detect the bugs in the replica library.
 const REPLICA_TEST: &str = "replica_faults";
 
 /// Limits the search for such a bug, because the seeds of that test run in real time.
@@ -101,7 +104,7 @@ impl SeededBuild {
     /// Returns the command that simulates a range of seeds with the given bug enabled. The simulator prints `RULE after
     /// COUNT seeds` if a check fails.
     pub(crate) fn simulator(&self, planted: &PlantedBug, Range { start, end }: Range<u64>) -> Command {
-        if planted.bug.is_in_replica() {
+        if planted.crate_name == REPLICA_CRATE {
             let mut command = self.program(REPLICA_TEST, planted);
             command.env("KV_SEEDS", format!("{start}..{}", end.min(start + MAX_REPLICA_SEEDS)));
             return command;
@@ -166,7 +169,9 @@ pub(crate) fn check() -> Result<()> {
 fn copy_workspace(crates: &[&str], bugs: &[PlantedBug], directory: &Path) -> Result<()> {
     let root = workspace::root();
     let mut links = vec!["README.md".to_owned(), "docs".to_owned()];
-    for name in workspace::metadata(root)?.packages.into_iter().map(|package| package.name) {
+    // In sorted order, a crate precedes those inside its directory, which its link then covers.
+    let names: BTreeSet<_> = workspace::metadata(root)?.packages.iter().map(Package::directory).collect();
+    for name in names {
         if crates.contains(&name.as_str()) {
             // Remove any symlink left by an earlier run, or the bugs would be written into the original sources.
             if directory.join(&name).is_symlink() {
@@ -229,8 +234,8 @@ fn seeded_module_source(bugs: &[PlantedBug]) -> String {
     )
 }
 
-/// Copies the crate `crate_name` without its tests. Writes only files that have changed, so that cargo
-/// rebuilds only what is necessary.
+/// Copies the crate `crate_name` without its tests and the crates inside it. Writes only files that have changed, so that
+/// cargo rebuilds only what is necessary.
 fn copy_crate(
     crate_name: &str,
     from: &Path,
@@ -243,7 +248,7 @@ fn copy_crate(
         for entry in fs::read_dir(&path).with_context(|| format!("cannot read {}", path.display()))? {
             let entry = entry.with_context(|| format!("cannot read {}", path.display()))?;
             let relative_path = directory.join(entry.file_name());
-            if relative_path == Path::new("tests") {
+            if relative_path == Path::new("tests") || entry.path().join("Cargo.toml").exists() {
                 continue;
             }
             if entry.path().is_dir() {

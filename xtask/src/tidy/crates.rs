@@ -7,13 +7,28 @@ use crate::workspace::Package;
 
 /// Each crate of the workspace, with the other workspace crates that it may depend on. Dev-dependencies are
 /// not restricted.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 7] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 10] = [
     ("raft-core", &[]),
     ("raft-log", &["raft-core"]),
     ("raft-net", &["raft-core"]),
     ("raft-snapshot", &["raft-core"]),
     ("kv-client", &["raft-net"]),
-    ("kv-service", &["raft-core", "raft-log", "raft-net", "raft-snapshot", "kv-client"]),
+    ("kv-service-node", &["raft-core", "raft-log", "raft-net", "raft-snapshot"]),
+    ("kv-service-replica", &["raft-core", "raft-log", "raft-net", "kv-service-node"]),
+    ("kv-service-store", &["raft-core", "kv-client"]),
+    (
+        "kv-service",
+        &[
+            "raft-core",
+            "raft-log",
+            "raft-net",
+            "raft-snapshot",
+            "kv-client",
+            "kv-service-node",
+            "kv-service-replica",
+            "kv-service-store",
+        ],
+    ),
     ("xtask", &[]),
 ];
 
@@ -38,8 +53,10 @@ pub(crate) fn workspace_members(tree: &Tree) -> Vec<Finding> {
         findings.push(Finding::new("Cargo.toml", 1, message));
     }
     for package in &tree.packages {
-        if tree.manifest(package) != format!("{}/Cargo.toml", package.name) {
-            let message = format!("crate {0} is in the wrong directory; move it to {0}/", package.name);
+        let directory = package.directory();
+        if tree.manifest(package) != format!("{directory}/Cargo.toml") {
+            let message =
+                format!("crate {} is in the wrong directory; move it to {directory}/", package.name);
             findings.push(Finding::new(&tree.manifest(package), 1, message));
         }
     }

@@ -79,7 +79,7 @@ pub(crate) fn architecture(tree: &Tree) -> Vec<Finding> {
             findings.push(Finding::new(path, 1, format!("has no section for {}; add one", package.name)));
             continue;
         }
-        for (module, source) in modules(tree, &package.name) {
+        for (module, source) in modules(tree, &package.directory()) {
             if !rows(&section).contains_key(&module) {
                 let message = format!(
                     "ARCHITECTURE.md does not list the module `{module}` under {}; add the module to that \
@@ -94,11 +94,11 @@ pub(crate) fn architecture(tree: &Tree) -> Vec<Finding> {
 }
 
 /// A crate's top-level modules and binaries, each paired with a source file to report findings against.
-fn modules(tree: &Tree, package: &str) -> BTreeSet<(String, String)> {
+fn modules(tree: &Tree, directory: &str) -> BTreeSet<(String, String)> {
     let mut seen = BTreeSet::new();
     let mut modules = BTreeSet::new();
     for (file, rust) in tree.rust_files() {
-        let Some(relative_path) = file.path.strip_prefix(&format!("{package}/src/")) else { continue };
+        let Some(relative_path) = file.path.strip_prefix(&format!("{directory}/src/")) else { continue };
         let relative_path = relative_path.strip_prefix("bin/").unwrap_or(relative_path);
         let module = relative_path.split('/').next().unwrap_or(relative_path).trim_end_matches(".rs");
         if !rust.is_test && !["lib", "main"].contains(&module) && seen.insert(module) {
@@ -117,7 +117,7 @@ fn section(text: &str, package: &str) -> String {
         if let Some(depth) = heading_level(line)
             && level.is_none_or(|level| depth <= level)
         {
-            level = line.contains(package).then_some(depth);
+            level = line.split([' ', '`']).any(|word| word == package).then_some(depth);
         }
         if level.is_some() {
             section.push_str(line);

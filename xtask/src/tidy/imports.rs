@@ -30,7 +30,7 @@ pub(crate) fn layer_order(tree: &Tree) -> Vec<Finding> {
     for package in &tree.packages {
         let layers = layers(tree, &package.name);
         let layer = |module: &Module| layers.get(module.join("::").as_str());
-        let root = format!("{}/src/", package.name);
+        let root = format!("{}/src/", package.directory());
         for ((from, to), (path, line)) in sibling_imports(tree, &root, &modules(tree, &root)) {
             if layer(&from).is_some() && layer(&from) < layer(&to) {
                 let message = format!(

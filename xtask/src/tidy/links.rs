@@ -6,7 +6,7 @@ const ALERTS: &str = "kv-service/deploy/alerts.yaml";
 
 /// The pages of the manual that [`GUIDE_MODULE`] includes in rustdoc.
 pub(crate) const GUIDE_PAGES: [&str; 2] = ["docs/library.md", "docs/library-database.md"];
-const GUIDE_MODULE: &str = "kv-service/src/replica/guide.rs";
+const GUIDE_MODULE: &str = "kv-service/src/guide.rs";
 
 /// Checks the relative links in all Markdown files and the runbook link of every alert. Links in code blocks are
 /// ignored.

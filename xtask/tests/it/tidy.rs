@@ -11,17 +11,24 @@ use crate::xtask::{Outcome, xtask};
 type Files = BTreeMap<String, String>;
 
 /// The crates and their dependencies.
-const CRATES: [(&str, &str); 7] = [
+const CRATES: [(&str, &str); 10] = [
     ("raft-core", "bytes = \"1\"\ntokio = { version = \"1\", optional = true }"),
     ("raft-log", "raft-core.workspace = true"),
     ("raft-net", "raft-core.workspace = true"),
     ("raft-snapshot", "raft-core.workspace = true"),
     ("kv-client", "raft-net = { workspace = true, default-features = false }"),
     ("kv-service", "kv-client.workspace = true\nraft-log.workspace = true\nraft-net.workspace = true"),
+    ("kv-service-node", "raft-log.workspace = true"),
+    ("kv-service-replica", "kv-service-node.workspace = true"),
+    ("kv-service-store", "kv-client.workspace = true"),
     ("xtask", "anyhow = \"1\""),
 ];
 
 const FEATURES: &str = "[features]\nnode = [\"dep:tokio\"]\ntesting = []";
+
+fn directory(name: &str) -> String {
+    name.replace("kv-service-", "kv-service/")
+}
 
 fn manifest(name: &str, dependencies: &str, features: &str) -> String {
     format!(
@@ -33,10 +40,10 @@ fn manifest(name: &str, dependencies: &str, features: &str) -> String {
 fn clean_workspace() -> Files {
     let mut files = Files::new();
     let mut put = |path: &str, text: &str| files.insert(path.to_owned(), text.to_owned());
-    let names: Vec<_> = CRATES.iter().map(|(name, _)| format!("\"{name}\"")).collect();
+    let names: Vec<_> = CRATES.iter().map(|(name, _)| format!("\"{}\"", directory(name))).collect();
     let paths = CRATES.iter().map(|(name, _)| match *name {
         "raft-net" => "raft-net = { path = \"raft-net\", default-features = false }\n".to_owned(),
-        name => format!("{name} = {{ path = \"{name}\" }}\n"),
+        name => format!("{name} = {{ path = \"{}\" }}\n", directory(name)),
     });
     let root = format!(
         "[workspace]\nresolver = \"3\"\nmembers = [{}]\n\n[workspace.dependencies]\n{}",
@@ -48,8 +55,8 @@ fn clean_workspace() -> Files {
     let mut architecture = "# Map\n".to_owned();
     for (name, dependencies) in CRATES {
         let features = if name == "raft-core" { FEATURES } else { "" };
-        put(&format!("{name}/Cargo.toml"), &manifest(name, dependencies, features));
-        put(&format!("{name}/src/lib.rs"), "//! A crate.\n");
+        put(&format!("{}/Cargo.toml", directory(name)), &manifest(name, dependencies, features));
+        put(&format!("{}/src/lib.rs", directory(name)), "//! A crate.\n");
         architecture += &format!("## {name}\n");
         if name == "raft-core" {
             architecture += "| `types`, `raft`, `node`, `testing` |\n";

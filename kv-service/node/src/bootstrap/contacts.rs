@@ -17,16 +17,16 @@ use super::etcd_peer::etcd_cluster_id;
 use super::introduction::Introduction;
 
 /// The timeout for connecting to a node, and for each response.
-pub(crate) const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
+pub const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Replaces [`GREETING_TIMEOUT`] for a node that is known to be running, and bounds the timeout for a slow node.
-pub(crate) const MAX_GREETING_TIMEOUT: Duration = Duration::from_secs(12);
+pub const MAX_GREETING_TIMEOUT: Duration = Duration::from_secs(12);
 /// The delay between handshakes with the same node.
 pub(crate) const GREETING_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The state of the connection to the node at an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "a node has one contact for each address of its cluster")]
-pub(crate) enum Contact {
+pub enum Contact {
     /// The node has not responded yet, or its connection broke after a response.
     Dialing,
     /// The last connection attempt failed with this error. `is_etcd` is set if the server identified itself as etcd.
@@ -37,7 +37,7 @@ pub(crate) enum Contact {
 
 /// A cluster's response to a new node that claims a reserved id.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Reservation {
+pub enum Reservation {
     Granted(NodeId),
     /// No member has the node's address.
     Missing,
@@ -56,8 +56,8 @@ pub(crate) enum Reservation {
 
 /// The other nodes' latest responses, by address.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Responses {
-    pub(crate) contacts: BTreeMap<String, Contact>,
+pub struct Responses {
+    pub contacts: BTreeMap<String, Contact>,
     /// Each entry stays until the next response from that address.
     pub(crate) reservations: BTreeMap<String, Reservation>,
 }
@@ -90,19 +90,19 @@ impl Responses {
 type Update = (String, Contact, Option<Reservation>);
 
 /// Polls a set of nodes in the background until dropped.
-pub(crate) struct Contacts {
-    pub(crate) responses: Responses,
+pub struct Contacts {
+    pub responses: Responses,
     updates: mpsc::Receiver<Update>,
     _pollers: JoinSet<()>,
 }
 
 impl Contacts {
-    pub(crate) fn new(connector: &Arc<dyn Connector>, local: &Local, addresses: BTreeSet<String>) -> Self {
+    pub fn new(connector: &Arc<dyn Connector>, local: &Local, addresses: BTreeSet<String>) -> Self {
         Self::with_claim(connector, local, addresses, |_address| async { None })
     }
 
     /// Like [`new`](Self::new), but also calls `claim` for each peer whose cluster may have reserved an id for this node.
-    pub(crate) fn with_claim<F: Future<Output = Option<Reservation>> + Send + 'static>(
+    pub fn with_claim<F: Future<Output = Option<Reservation>> + Send + 'static>(
         connector: &Arc<dyn Connector>,
         local: &Local,
         addresses: BTreeSet<String>,
@@ -119,7 +119,7 @@ impl Contacts {
 
     /// Waits for the next response. Returns after [`GREETING_INTERVAL`] at the latest, because decisions also depend on
     /// elapsed time. Cancel-safe.
-    pub(crate) async fn update(&mut self) {
+    pub async fn update(&mut self) {
         let (address, contact, reservation) = match timeout(GREETING_INTERVAL, self.updates.recv()).await {
             Ok(Some(update)) => update,
             Ok(None) => return sleep(GREETING_INTERVAL).await,
@@ -189,7 +189,7 @@ mod tests {
     use raft_net::connector::{BoxStream, MemoryNetwork};
 
     use super::*;
-    use crate::node::network::anonymous_identity;
+    use crate::network::anonymous_identity;
 
     struct SlowHandshakes(MemoryNetwork);
 

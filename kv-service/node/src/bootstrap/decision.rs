@@ -40,14 +40,14 @@ use super::rules::{Renaming, ReservedId, Rules};
 
 /// How long a node that lists only itself waits before creating a cluster, in case an existing cluster dials it.
 /// Members redial a lost peer once a second; the extra time allows for a DNS lookup.
-pub(crate) const LONE_FOUNDER_WAIT: Duration = Duration::from_millis(1200);
+pub const LONE_FOUNDER_WAIT: Duration = Duration::from_millis(1200);
 
 /// How long a restarting member waits for its peers. Kept short so that an unresponsive peer barely delays startup.
 const MEMBER_WAIT: Duration = Duration::from_secs(1);
 
 /// What the data directory contains.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Directory<'a> {
+pub enum Directory<'a> {
     /// No cluster. The node may still adopt a reserved id.
     Empty,
     /// No cluster, and the id is final. The consensus module runs, so a cluster can add the node.
@@ -71,16 +71,16 @@ pub(crate) enum Directory<'a> {
 
 /// The inputs to [`decide`].
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Facts<'a> {
-    pub(crate) rules: Rules,
-    pub(crate) local: &'a Introduction,
-    pub(crate) directory: Directory<'a>,
-    pub(crate) responses: &'a Responses,
-    pub(crate) waited: Duration,
+pub struct Facts<'a> {
+    pub rules: Rules,
+    pub local: &'a Introduction,
+    pub directory: Directory<'a>,
+    pub responses: &'a Responses,
+    pub waited: Duration,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Decision {
+pub enum Decision {
     /// The node starts its consensus module with this id.
     Run(NodeId),
     /// The node creates a cluster with this initial configuration.
@@ -91,7 +91,7 @@ pub(crate) enum Decision {
     Refuse(Objection),
 }
 
-pub(crate) fn decide(facts: Facts<'_>) -> Decision {
+pub fn decide(facts: Facts<'_>) -> Decision {
     match (apply_rules(facts), facts.responses.etcd()) {
         // etcd at a listed address explains a wait, but never causes one.
         (Decision::Wait(_), Some(address)) => Decision::Wait(Reason::RunsEtcd { address: address.clone() }),

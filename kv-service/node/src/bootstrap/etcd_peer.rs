@@ -8,7 +8,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 const MAX_HEADER_BYTES: u64 = 16 << 10;
 
 /// Reads the cluster ID from a response header on etcd's peer port.
-pub(crate) async fn etcd_cluster_id(connector: &dyn Connector, address: &str) -> io::Result<u64> {
+pub async fn etcd_cluster_id(connector: &dyn Connector, address: &str) -> io::Result<u64> {
     let mut stream = connector.connect(address).await?;
     stream.write_all(b"GET /members HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").await?;
     stream.flush().await?;

@@ -18,16 +18,16 @@ use super::introduction::{Introduction, Statement};
 use super::reason::Objection;
 use super::rules::Rules;
 use super::survivors::{mark_superseded, outlived_clusters};
-use crate::node::StartError;
-use crate::node::data_dir::{DataDirectory, FlagMarker};
-use crate::node::remedies::RemedyTexts;
+use crate::StartError;
+use crate::data_dir::{DataDirectory, FlagMarker};
+use crate::remedies::RemedyTexts;
 
 /// Timeout for [`precheck`]. Giving up is safe, because [`resume`] repeats the checks.
 const PRECHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs the [`resume`] checks that do not need the member list. Call this before opening the log, which writes to the
 /// directory, so that a directory specified by mistake is left untouched.
-pub(crate) async fn precheck<F: Fs>(
+pub async fn precheck<F: Fs>(
     directory: &DataDirectory<F>,
     mut local: Local,
     rules: Rules,
@@ -42,7 +42,7 @@ pub(crate) async fn precheck<F: Fs>(
 
 /// Checks that the node may run with this directory. Returns the clusters that it was recovered from, and also adds them
 /// and a restored cluster's other voters to `local`.
-pub(crate) async fn resume<F: Fs>(
+pub async fn resume<F: Fs>(
     directory: &DataDirectory<F>,
     members: Option<&Configuration>,
     local: &mut Local,

@@ -7,13 +7,13 @@ use raft_core::types::{ClusterId, NodeId};
 use raft_net::handshake::{NodeLabel, Refusal};
 
 use super::introduction::{Introduction, Statement};
-use crate::node::StartError;
-use crate::node::data_dir::superseded_file;
-use crate::node::remedies::{PUT_BACK_DIRECTORY, RemedyTexts};
+use crate::StartError;
+use crate::data_dir::superseded_file;
+use crate::remedies::{PUT_BACK_DIRECTORY, RemedyTexts};
 
 /// Why a node is not serving requests yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Reason {
+pub enum Reason {
     Dialing {
         address: String,
     },
@@ -134,7 +134,7 @@ impl Reason {
     }
 
     /// Returns the reason with its remedy, for the operator.
-    pub(crate) fn explain(&self, remedies: &RemedyTexts) -> String {
+    pub fn explain(&self, remedies: &RemedyTexts) -> String {
         if let Some(text) = (remedies.reword)(self) {
             return text;
         }
@@ -290,7 +290,7 @@ fn describe_statements(statements: &[Statement]) -> String {
 
 /// A node that leads a new cluster from the address of one of this cluster's members.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Survivor {
+pub struct Survivor {
     pub(super) peer: NodeLabel,
     pub(super) address: String,
     pub(super) cluster_id: ClusterId,
@@ -324,7 +324,7 @@ impl Survivor {
 
 /// Why a node must not run.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Objection {
+pub enum Objection {
     NotAdded {
         address: String,
     },
@@ -361,7 +361,7 @@ pub(crate) enum Objection {
 }
 
 impl Objection {
-    pub(crate) fn into_error(self, dir: &Path, remedies: &RemedyTexts) -> StartError {
+    pub fn into_error(self, dir: &Path, remedies: &RemedyTexts) -> StartError {
         let dir = dir.to_owned();
         let reason = match self {
             Self::TooOld { found, needed } => return StartError::TooOld { dir, found, needed },

@@ -34,12 +34,12 @@ use tokio::sync::watch::Sender;
 
 use super::introduction::{Introduction, Statement};
 use super::reason::yielded_message;
-use crate::node::StartError;
-use crate::node::data_dir::{DataDirError, DataDirectory, FlagMarker, SmallFile};
-use crate::node::remedies::RemedyTexts;
-use crate::node::watched;
-pub(crate) use rivals::{ClusterView, Lookout, ViewQuery, Voter};
-pub(crate) use watch::RestoreWatch;
+use crate::StartError;
+use crate::data_dir::{DataDirError, DataDirectory, FlagMarker, SmallFile};
+use crate::remedies::RemedyTexts;
+use crate::watched;
+pub use rivals::{ClusterView, Lookout, ViewQuery, Voter};
+pub use watch::RestoreWatch;
 
 /// Bounds the work that strangers at the peer port can cause.
 const MAX_CALLERS: usize = 16;
@@ -47,7 +47,7 @@ const MAX_CALLERS: usize = 16;
 /// The state of a node's restore, which its [`RestoreWatch`] maintains. Clones share it. The default is that of a node
 /// that was not restored.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Restore(Arc<Shared>);
+pub struct Restore(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
@@ -80,10 +80,7 @@ struct Admission {
 }
 
 /// Fails if the restored node has yielded at an earlier start, and still has the restored data.
-pub(crate) fn check_refusal(
-    directory: &DataDirectory<impl Fs>,
-    remedies: &RemedyTexts,
-) -> Result<(), StartError> {
+pub fn check_refusal(directory: &DataDirectory<impl Fs>, remedies: &RemedyTexts) -> Result<(), StartError> {
     if directory.has_marker(FlagMarker::RestoreRefused)?
         && DataDirectory::identify(directory.fs(), directory.path())?.is_some()
     {
@@ -95,7 +92,7 @@ pub(crate) fn check_refusal(
 
 impl Restore {
     /// `members` is the node's newest configuration.
-    pub(crate) fn load(
+    pub fn load(
         directory: &DataDirectory<impl Fs>,
         local: &Local,
         members: Option<&Configuration>,
@@ -121,20 +118,20 @@ impl Restore {
     }
 
     /// The options with which a transport announces the restore.
-    pub(crate) fn transport_options(&self) -> raft_net::ExtraOptions {
+    pub fn transport_options(&self) -> raft_net::ExtraOptions {
         let mut options = raft_net::ExtraOptions::default();
         options.greetings = Some(Arc::new(self.clone()));
         options
     }
 
     /// Whether a client's write or membership change must wait for [`admit_write`](Self::admit_write).
-    pub(crate) fn delays_writes(&self) -> bool {
+    pub fn delays_writes(&self) -> bool {
         *self.0.admission.borrow() != Admission::default()
     }
 
     /// Waits until the node may propose a client's write or membership change. Call it only on the leader, and only for a
     /// request that will have an effect, because a waiting call makes the restore supersede the old cluster.
-    pub(crate) async fn admit_write(&self) {
+    pub async fn admit_write(&self) {
         if !self.delays_writes() {
             return;
         }
@@ -144,11 +141,11 @@ impl Restore {
     }
 
     /// Whether the node must serve no keys.
-    pub(crate) fn is_held(&self) -> bool {
+    pub fn is_held(&self) -> bool {
         self.0.admission.borrow().is_held
     }
 
-    pub(crate) async fn wait_until_held_is(&self, is_held: bool) {
+    pub async fn wait_until_held_is(&self, is_held: bool) {
         self.wait_for(|admission| admission.is_held == is_held).await;
     }
 
@@ -165,7 +162,7 @@ impl Restore {
     }
 
     /// Whether the node was restored, and knows of no write since.
-    pub(crate) fn is_pending(&self) -> bool {
+    pub fn is_pending(&self) -> bool {
         self.0.cluster_id.is_some() && self.0.greetings.lock().first_write_ms.is_none()
     }
 

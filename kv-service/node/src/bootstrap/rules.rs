@@ -2,12 +2,12 @@
 
 /// Each constructor takes the newest cluster version that the program supports.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Rules {
+pub struct Rules {
     pub(super) newest_version: u32,
     pub(super) reserved_id: ReservedId,
     pub(super) renaming: Renaming,
     /// Whether a member refuses to start if most nodes in its list belong to another cluster.
-    pub(crate) checks_listed_cluster: bool,
+    pub checks_listed_cluster: bool,
 }
 
 /// Whether a new node joins under an id that its cluster has reserved for it.
@@ -29,7 +29,7 @@ pub(super) enum Renaming {
 
 impl Rules {
     /// A member keeps its name, and a new node uses a reserved id if there is one.
-    pub(crate) const fn fixed_name(newest_version: u32) -> Self {
+    pub const fn fixed_name(newest_version: u32) -> Self {
         Self {
             newest_version,
             reserved_id: ReservedId::IfOffered,
@@ -39,12 +39,12 @@ impl Rules {
     }
 
     /// Like [`fixed_name`](Self::fixed_name), but a member may take a name that no other member has.
-    pub(crate) const fn unique_name(newest_version: u32) -> Self {
+    pub const fn unique_name(newest_version: u32) -> Self {
         Self { renaming: Renaming::ToUnusedName, ..Self::fixed_name(newest_version) }
     }
 
     /// A node joins only under the id that was reserved for it, and its list matters only until then.
-    pub(crate) const fn added_first(newest_version: u32) -> Self {
+    pub const fn added_first(newest_version: u32) -> Self {
         Self {
             newest_version,
             reserved_id: ReservedId::Required,
@@ -54,7 +54,7 @@ impl Rules {
     }
 
     /// Only its own id identifies a member.
-    pub(crate) const fn any_name(newest_version: u32) -> Self {
+    pub const fn any_name(newest_version: u32) -> Self {
         Self {
             newest_version,
             reserved_id: ReservedId::Never,

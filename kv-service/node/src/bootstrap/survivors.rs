@@ -19,9 +19,9 @@ use super::contacts::GREETING_TIMEOUT;
 use super::decision::survivor;
 use super::introduction::Introduction;
 use super::reason::{Survivor, SurvivorKind, second_cluster_message, superseded_message, yielded_message};
-use crate::node::StartError;
-use crate::node::data_dir::{DataDirectory, FlagMarker, SideFiles, SmallFile};
-use crate::node::remedies::RemedyTexts;
+use crate::StartError;
+use crate::data_dir::{DataDirectory, FlagMarker, SideFiles, SmallFile};
+use crate::remedies::RemedyTexts;
 
 /// How often to probe disconnected members.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,7 +38,7 @@ pub(super) fn outlived_clusters(files: &SideFiles) -> Vec<ClusterId> {
 }
 
 /// Evidence that this node must not run again.
-pub(crate) enum Superseded {
+pub enum Superseded {
     /// A recovery or a restore has replaced the node's cluster.
     Cluster { old_cluster: ClusterId, by: Survivor },
     /// The node's pending restore yields to the working cluster that `rival` describes.
@@ -47,7 +47,7 @@ pub(crate) enum Superseded {
 
 impl Superseded {
     /// Leaves a marker so that the node cannot restart in its cluster. Returns the message for the operator.
-    pub(crate) fn record(&self, directory: &DataDirectory<impl Fs>, remedies: &RemedyTexts) -> String {
+    pub fn record(&self, directory: &DataDirectory<impl Fs>, remedies: &RemedyTexts) -> String {
         match self {
             Self::Cluster { old_cluster, by } => {
                 mark_superseded(directory, *old_cluster);
@@ -64,7 +64,7 @@ impl Superseded {
     }
 
     /// Like [`record`](Self::record), during startup.
-    pub(crate) fn into_error(self, directory: &DataDirectory<impl Fs>, remedies: &RemedyTexts) -> StartError {
+    pub fn into_error(self, directory: &DataDirectory<impl Fs>, remedies: &RemedyTexts) -> StartError {
         let reason = self.record(directory, remedies);
         StartError::Superseded { dir: directory.path().to_owned(), reason }
     }
@@ -81,10 +81,10 @@ pub(super) fn mark_superseded(directory: &DataDirectory<impl Fs>, cluster_id: Cl
 /// The current warning, if any, about a recovered learner or a restored node that runs as a separate cluster. Clones
 /// share it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SecondCluster(watch::Sender<Option<(String, Instant)>>);
+pub struct SecondCluster(watch::Sender<Option<(String, Instant)>>);
 
 impl SecondCluster {
-    pub(crate) fn warning(&self) -> Option<String> {
+    pub fn warning(&self) -> Option<String> {
         let (text, at) = self.0.borrow().clone()?;
         (at.elapsed() < REPORT_TIME).then_some(text)
     }
@@ -98,22 +98,22 @@ impl SecondCluster {
 }
 
 /// The background task that polls for survivors.
-pub(crate) struct SurvivorSearch {
-    pub(crate) connector: Arc<dyn Connector>,
-    pub(crate) local: Local,
-    pub(crate) peers: Peers,
-    pub(crate) observed: watch::Receiver<Observation>,
-    pub(crate) election_timeout: Duration,
-    pub(crate) files: SideFiles,
-    pub(crate) remedies: &'static RemedyTexts,
-    pub(crate) second_cluster: SecondCluster,
+pub struct SurvivorSearch {
+    pub connector: Arc<dyn Connector>,
+    pub local: Local,
+    pub peers: Peers,
+    pub observed: watch::Receiver<Observation>,
+    pub election_timeout: Duration,
+    pub files: SideFiles,
+    pub remedies: &'static RemedyTexts,
+    pub second_cluster: SecondCluster,
 }
 
 type Greetings = JoinSet<(String, Option<Introduction>)>;
 
 impl SurvivorSearch {
     /// Runs until a survivor proves that this cluster was superseded. The caller must then stop the node.
-    pub(crate) async fn run(self) -> Superseded {
+    pub async fn run(self) -> Superseded {
         let mut ticks = interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut greetings = Greetings::new();

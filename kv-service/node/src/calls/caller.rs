@@ -39,7 +39,7 @@ const SHUTDOWN_BACKOFF: Duration = Duration::from_millis(250);
 
 /// Why a call got no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CallError {
+pub enum CallError {
     /// The request was not sent, or the peer shut down without starting it.
     NotSent,
     /// The request may have arrived.
@@ -48,7 +48,7 @@ pub(crate) enum CallError {
 
 /// This node's outgoing RPC streams, shared between clones.
 #[derive(Clone)]
-pub(crate) struct Calls(Arc<Shared>);
+pub struct Calls(Arc<Shared>);
 
 struct Shared {
     peers: Peers,
@@ -91,17 +91,17 @@ struct Request {
 }
 
 impl Calls {
-    pub(crate) fn new(peers: Peers) -> Self {
+    pub fn new(peers: Peers) -> Self {
         Self(Arc::new(Shared { peers, streams: Mutex::default() }))
     }
 
-    pub(crate) fn peers(&self) -> &Peers {
+    pub fn peers(&self) -> &Peers {
         &self.0.peers
     }
 
     /// Sends a request to peer `to` and waits for the response, or until `give_up` completes. `cluster` is this node's
     /// cluster id.
-    pub(crate) async fn call(
+    pub async fn call(
         &self,
         to: NodeId,
         cluster: Option<ClusterId>,
@@ -165,7 +165,7 @@ impl Calls {
 }
 
 /// Sends a single request to any node, member or not, and waits up to `timeout` for the response.
-pub(crate) async fn call_once(stream: PeerStream, request: &Message, timeout: Duration) -> Option<Message> {
+pub async fn call_once(stream: PeerStream, request: &Message, timeout: Duration) -> Option<Message> {
     let mut wire = Wire::new(stream, RESPONSE_LIMITS, REQUEST_LIMITS);
     wire.push(&(PING + 1, None::<ClusterId>), request).ok()?;
     let deadline = Instant::now() + timeout;

@@ -25,25 +25,25 @@ const WAN_CALL_TIME: Duration = Duration::from_secs(2);
 
 /// Sends requests to the leader. Clones share the same streams.
 #[derive(Clone)]
-pub(crate) struct Forwarder {
-    pub(crate) id: NodeId,
-    pub(crate) calls: Calls,
-    pub(crate) peers: StatisticsByPeer,
-    pub(crate) observed: watch::Receiver<Observation>,
+pub struct Forwarder {
+    pub id: NodeId,
+    pub calls: Calls,
+    pub peers: StatisticsByPeer,
+    pub observed: watch::Receiver<Observation>,
     /// The channel through which this node receives messages.
-    pub(crate) inbox: mpsc::Sender<TransportEvent>,
-    pub(crate) election_timeout: Duration,
+    pub inbox: mpsc::Sender<TransportEvent>,
+    pub election_timeout: Duration,
 }
 
 /// Whether a request may be repeated after an attempt with an unknown outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Repeat {
+pub enum Repeat {
     Never,
     Allowed,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum Forwarded {
+pub enum Forwarded {
     /// The leader's response, and the entry that it committed for the request.
     Done(Message, Option<EntryId>),
     /// This node has become the leader, so the caller must execute the request itself.
@@ -56,12 +56,12 @@ pub(crate) enum Forwarded {
 
 impl Forwarder {
     /// Extends a short timeout when a long election timeout suggests high latency between members.
-    pub(crate) fn extend_for_latency(&self, timeout: Duration) -> Duration {
+    pub fn extend_for_latency(&self, timeout: Duration) -> Duration {
         timeout.max(self.election_timeout.min(WAN_CALL_TIME))
     }
 
     /// Waits until this node knows a leader. Returns `None` at the deadline, or if the node stops.
-    pub(crate) async fn wait_for_leader(&self, deadline: Instant) -> Option<Observation> {
+    pub async fn wait_for_leader(&self, deadline: Instant) -> Option<Observation> {
         if let Some(observation) = Some(self.observed.borrow()).filter(|current| current.leader.is_some()) {
             return Some(observation.clone());
         }
@@ -71,13 +71,13 @@ impl Forwarder {
     }
 
     /// Sends a request to the leader, and waits for the response until `deadline`.
-    pub(crate) async fn forward(&self, request: Message, repeat: Repeat, deadline: Instant) -> Forwarded {
+    pub async fn forward(&self, request: Message, repeat: Repeat, deadline: Instant) -> Forwarded {
         self.forward_while(|| request.clone(), repeat, deadline, |_| true).await
     }
 
     /// Like [`forward`](Self::forward), but builds the request for each attempt, and sends it only while
     /// `may_send` returns true.
-    pub(crate) async fn forward_while(
+    pub async fn forward_while(
         &self,
         request: impl Fn() -> Message,
         repeat: Repeat,

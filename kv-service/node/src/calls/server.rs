@@ -31,7 +31,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The node that sends a request.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Origin {
+pub struct Origin {
     node: NodeId,
     cluster: Option<ClusterId>,
 }
@@ -39,7 +39,7 @@ pub(crate) struct Origin {
 impl Origin {
     /// Whether the sender is a current cluster member. Writes from a removed member must not be answered, because it
     /// would conclude that it still has a leader.
-    pub(crate) fn is_member(self, observation: &Observation) -> bool {
+    pub fn is_member(self, observation: &Observation) -> bool {
         let is_listed =
             observation.configuration.as_ref().is_some_and(|members| members.member(self.node).is_some());
         is_listed && self.cluster.is_some() && self.cluster == observation.cluster_id
@@ -47,13 +47,13 @@ impl Origin {
 }
 
 /// Executes the requests of other nodes.
-pub(crate) trait Handler: Send + Sync + 'static {
+pub trait Handler: Send + Sync + 'static {
     /// Starts a request. The stream waits for the returned future before it takes the next request.
     fn call(self: &Arc<Self>, origin: Origin, request: Message, responder: Responder) -> Submitted;
 }
 
 /// Sends the response to one request.
-pub(crate) struct Responder {
+pub struct Responder {
     id: u64,
     /// The queue needs no limit, because the caller limits its requests in flight.
     responses: mpsc::UnboundedSender<(ResponsePrefix, Message)>,
@@ -61,37 +61,37 @@ pub(crate) struct Responder {
 
 impl Responder {
     /// The caller ignores every response after the first.
-    pub(crate) fn send(&self, verdict: Verdict, message: Message) {
+    pub fn send(&self, verdict: Verdict, message: Message) {
         // The send fails only if the stream has closed, which the caller detects by itself.
         drop(self.responses.send(((self.id, verdict), message)));
     }
 
     /// Whether the request's stream has closed.
-    pub(crate) fn is_closed(&self) -> bool {
+    pub fn is_closed(&self) -> bool {
         self.responses.is_closed()
     }
 
     /// Waits until the request's stream has closed.
-    pub(crate) async fn closed(&self) {
+    pub async fn closed(&self) {
         self.responses.closed().await;
     }
 }
 
 /// Serves the streams that the transport accepts, until it is closed or dropped.
-pub(crate) struct Server {
+pub struct Server {
     closing: watch::Sender<bool>,
     task: JoinSet<()>,
 }
 
 impl Server {
-    pub(crate) fn start(streams: mpsc::Receiver<PeerStream>, handler: Arc<impl Handler>) -> Self {
+    pub fn start(streams: mpsc::Receiver<PeerStream>, handler: Arc<impl Handler>) -> Self {
         let (closing, closing_rx) = watch::channel(false);
         Self { closing, task: JoinSet::from_iter([serve(streams, handler, closing_rx)]) }
     }
 
     /// Stops accepting requests and drains the running ones, so that callers learn every outcome. Call this before
     /// stopping the consensus module.
-    pub(crate) async fn close(&mut self) {
+    pub async fn close(&mut self) {
         self.closing.send_replace(true);
         _ = timeout(CLOSE_TIMEOUT, self.task.join_next()).await;
     }

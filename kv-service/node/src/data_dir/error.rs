@@ -8,7 +8,7 @@ use raft_core::error::RECOVERY_ADVICE;
 use raft_core::types::EntryId;
 use raft_snapshot::FileError;
 
-use crate::node::remedies::RemedyTexts;
+use crate::remedies::RemedyTexts;
 
 /// The reason why a data directory cannot be used. The directory and its lock file may have been created, but nothing
 /// else was changed.
@@ -89,7 +89,7 @@ pub enum DataDirError {
 
 impl DataDirError {
     /// Whether files are corrupt or missing, or the disk cannot read them.
-    pub(crate) fn is_corruption(&self) -> bool {
+    pub fn is_corruption(&self) -> bool {
         use rustix::io::Errno;
         match self {
             Self::Log { source, .. } => match &**source {
@@ -105,7 +105,7 @@ impl DataDirError {
     }
 
     /// Returns the message for a program that appends its own advice about [corruption](Self::is_corruption).
-    pub(crate) fn explain(&self, remedies: &RemedyTexts) -> String {
+    pub fn explain(&self, remedies: &RemedyTexts) -> String {
         match self {
             Self::SnapshotLost { path, base, whole, damaged } => {
                 Self::without_advice(lost_snapshot(path, *base, *whole, damaged, remedies.list_setting))
@@ -116,7 +116,7 @@ impl DataDirError {
     }
 
     /// Formats `error` without the libraries' generic advice about corruption.
-    pub(crate) fn without_advice(error: impl fmt::Display) -> String {
+    pub fn without_advice(error: impl fmt::Display) -> String {
         error.to_string().replace(&format!("; {RECOVERY_ADVICE}"), "")
     }
 }
@@ -167,7 +167,7 @@ impl From<raft_log::OpenError> for DataDirError {
 }
 
 /// Whether the error means that durable data is lost. Other errors may be temporary.
-pub(crate) const fn is_data_loss(error: &raft_log::OpenError) -> bool {
+pub const fn is_data_loss(error: &raft_log::OpenError) -> bool {
     use raft_log::OpenError::{
         Damaged, FileLength, LostMetadata, MetadataDamaged, MetadataMissing, MissingSegment, NoSegment,
         SegmentHeader,

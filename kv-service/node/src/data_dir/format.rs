@@ -14,11 +14,11 @@ use tokio::sync::watch::Receiver;
 use super::{DataDirError, DataDirectory, SmallFile, io_error};
 
 /// The format that this release writes. It reads all formats up to this one.
-pub(crate) const FORMAT: u32 = 3;
+pub const FORMAT: u32 = 3;
 
 /// The format that a node records at startup. It writes nothing newer until the cluster version rises, so the operator
 /// can still roll back to the previous release.
-pub(crate) const FORMAT_AT_START: u32 = 2;
+pub const FORMAT_AT_START: u32 = 2;
 
 const PREFIX: &str = SmallFile::Format.name();
 
@@ -26,7 +26,7 @@ const PREFIX: &str = SmallFile::Format.name();
 ///
 /// # Errors
 /// [`DataDirError::Newer`] if this release cannot read one of the formats.
-pub(crate) fn recorded_formats(fs: &impl Fs, path: &Path) -> Result<Vec<u32>, DataDirError> {
+pub fn recorded_formats(fs: &impl Fs, path: &Path) -> Result<Vec<u32>, DataDirError> {
     let names = match fs.read_dir(path) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Vec::new(),
         names => names.map_err(io_error(
@@ -46,7 +46,7 @@ pub(crate) fn recorded_formats(fs: &impl Fs, path: &Path) -> Result<Vec<u32>, Da
 
 /// Writes the marker for [`FORMAT`] once the cluster version reaches that number. If the node stops before writing it,
 /// the cluster version in the log still keeps older releases from starting.
-pub(crate) async fn follow_cluster_version(fs: impl Fs, dir: PathBuf, mut observed: Receiver<Observation>) {
+pub async fn follow_cluster_version(fs: impl Fs, dir: PathBuf, mut observed: Receiver<Observation>) {
     let is_upgraded = |observation: &Observation| {
         observation.configuration.as_ref().is_some_and(|members| members.cluster_version() >= FORMAT)
     };
@@ -66,12 +66,12 @@ pub(crate) async fn follow_cluster_version(fs: impl Fs, dir: PathBuf, mut observ
 }
 
 impl<F: Fs> DataDirectory<F> {
-    pub(crate) fn formats(&self) -> Result<Vec<u32>, DataDirError> {
+    pub fn formats(&self) -> Result<Vec<u32>, DataDirError> {
         recorded_formats(&self.fs, &self.path)
     }
 
     /// Durably records that the directory contains data of this format.
-    pub(crate) fn add_format(&self, format: u32) -> Result<(), DataDirError> {
+    pub fn add_format(&self, format: u32) -> Result<(), DataDirError> {
         self.add_empty_file(&format!("{PREFIX}{format}"))
     }
 }

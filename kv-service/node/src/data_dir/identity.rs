@@ -21,13 +21,13 @@ const SEED: &str = SmallFile::Restored.name();
 impl<F: Fs> DataDirectory<F> {
     /// Takes on the reserved `id` by recreating the empty log. A marker file lets startup finish the change after a
     /// crash.
-    pub(crate) fn adopt(&self, id: NodeId, options: &LogOptions) -> Result<(), DataDirError> {
+    pub fn adopt(&self, id: NodeId, options: &LogOptions) -> Result<(), DataDirError> {
         self.add_empty_file(&format!("{ADOPTED}{id}"))?;
         self.complete_adoption(options)
     }
 
     /// Completes a pending [`adopt`](Self::adopt), if any, including one interrupted by a crash.
-    pub(crate) fn complete_adoption(&self, options: &LogOptions) -> Result<(), DataDirError> {
+    pub fn complete_adoption(&self, options: &LogOptions) -> Result<(), DataDirError> {
         // Sync first, because a killed process may have created or removed the marker without an fsync.
         self.sync(&self.path)?;
         let parse_id =
@@ -43,7 +43,7 @@ impl<F: Fs> DataDirectory<F> {
     }
 
     /// Durably stores what a restored node needs to find the other restored nodes.
-    pub(crate) fn write_seed(&self, bytes: &[u8]) -> Result<(), DataDirError> {
+    pub fn write_seed(&self, bytes: &[u8]) -> Result<(), DataDirError> {
         self.remove_seed()?;
         let path = self.path.join(SEED);
         let written = self
@@ -54,10 +54,7 @@ impl<F: Fs> DataDirectory<F> {
         self.sync(&self.path)
     }
 
-    pub(crate) fn read_seed<T>(
-        &self,
-        decode: impl FnOnce(&[u8]) -> Option<T>,
-    ) -> Result<Option<T>, DataDirError> {
+    pub fn read_seed<T>(&self, decode: impl FnOnce(&[u8]) -> Option<T>) -> Result<Option<T>, DataDirError> {
         let path = self.path.join(SEED);
         let read =
             self.fs.read(&path).and_then(|bytes| decode(&bytes).ok_or_else(|| ErrorKind::InvalidData.into()));
@@ -68,7 +65,7 @@ impl<F: Fs> DataDirectory<F> {
         ))
     }
 
-    pub(crate) fn remove_seed(&self) -> Result<(), DataDirError> {
+    pub fn remove_seed(&self) -> Result<(), DataDirError> {
         self.remove(&self.path, SEED)
     }
 

@@ -21,7 +21,7 @@ use super::{
 const STAGING_DIR: &str = "restore.part";
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum PopulateError {
+pub enum PopulateError {
     #[error(transparent)]
     DataDir(#[from] DataDirError),
     #[error("data directory {}: already contains data; nothing was changed: move the data aside, or choose another directory", path.display())]
@@ -34,7 +34,7 @@ pub(crate) enum PopulateError {
 
 /// Creates and populates the data directory `dir`. `write` receives the locked directory and the staging path where it
 /// must put the log and the snapshot.
-pub(crate) fn populate<T, E: From<PopulateError>>(
+pub fn populate<T, E: From<PopulateError>>(
     dir: &Path,
     write: impl FnOnce(&DataDirectory, &Path) -> Result<T, E>,
 ) -> Result<T, E> {
@@ -77,7 +77,7 @@ fn publish(directory: &DataDirectory) -> Result<(), PopulateError> {
 
 /// Initialises a new single-node cluster whose `state` is current as of entry `last`. `member` builds the sole voter and
 /// its metadata from the new node id. That voter's `newest_version` becomes the cluster version.
-pub(crate) fn write_single_node_cluster(
+pub fn write_single_node_cluster(
     dir: &Path,
     log: &LogOptions,
     member: impl FnOnce(NodeId) -> (Member, Vec<u8>),
@@ -100,7 +100,7 @@ pub(crate) fn write_single_node_cluster(
 }
 
 /// Writes the initial snapshot to a directory with an empty log, and makes the log start after it.
-pub(crate) fn write_first_snapshot<F: Fs>(
+pub fn write_first_snapshot<F: Fs>(
     directory: &DataDirectory<F>,
     log: &LogOptions,
     hard_state: HardState,

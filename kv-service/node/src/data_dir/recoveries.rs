@@ -12,7 +12,7 @@ const RECOVERED: &str = SmallFile::Recovered.name();
 /// Records that a recovery flag was used, in which case a startup without the flag removes the marker, or how far a restore
 /// has come.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum FlagMarker {
+pub enum FlagMarker {
     /// A recovery at startup was requested, and was applied, or there was nothing to recover.
     Forced,
     /// A recovery at startup was refused.
@@ -25,7 +25,7 @@ pub(crate) enum FlagMarker {
 }
 
 impl FlagMarker {
-    pub(crate) const fn file(self) -> &'static str {
+    pub const fn file(self) -> &'static str {
         match self {
             Self::Forced => SmallFile::Forced.name(),
             Self::Refused => SmallFile::ForceRefused.name(),
@@ -38,7 +38,7 @@ impl FlagMarker {
 }
 
 /// The name of the file that keeps a member of this cluster from starting.
-pub(crate) fn superseded_file(cluster_id: ClusterId) -> String {
+pub fn superseded_file(cluster_id: ClusterId) -> String {
     format!("{}{cluster_id}", SmallFile::Superseded.name())
 }
 
@@ -49,34 +49,34 @@ fn bump_prefix(cluster_id: ClusterId) -> String {
 
 impl<F: Fs> DataDirectory<F> {
     /// The clusters that this node belonged to before its recoveries.
-    pub(crate) fn ancestors(&self) -> Result<Vec<ClusterId>, DataDirError> {
+    pub fn ancestors(&self) -> Result<Vec<ClusterId>, DataDirError> {
         self.cluster_ids_with_prefix(ANCESTOR)
     }
 
     /// Durably records that this node belonged to an earlier cluster.
-    pub(crate) fn add_ancestor(&self, cluster_id: ClusterId) -> Result<(), DataDirError> {
+    pub fn add_ancestor(&self, cluster_id: ClusterId) -> Result<(), DataDirError> {
         self.add_empty_file(&format!("{ANCESTOR}{cluster_id}"))
     }
 
     /// The new cluster ids of recoveries that startup has yet to complete.
-    pub(crate) fn pending_recoveries(&self) -> Result<Vec<ClusterId>, DataDirError> {
+    pub fn pending_recoveries(&self) -> Result<Vec<ClusterId>, DataDirError> {
         self.cluster_ids_with_prefix(RECOVERED)
     }
 
     /// Records a pending recovery. `bump` is how far to advance the revision, if the operator specified that.
-    pub(crate) fn add_recovery(&self, cluster_id: ClusterId, bump: Option<u64>) -> Result<(), DataDirError> {
+    pub fn add_recovery(&self, cluster_id: ClusterId, bump: Option<u64>) -> Result<(), DataDirError> {
         if let Some(bump) = bump {
             self.add_empty_file(&format!("{}{bump}", bump_prefix(cluster_id)))?;
         }
         self.add_empty_file(&format!("{RECOVERED}{cluster_id}"))
     }
 
-    pub(crate) fn revision_bump(&self, cluster_id: ClusterId) -> Result<Option<u64>, DataDirError> {
+    pub fn revision_bump(&self, cluster_id: ClusterId) -> Result<Option<u64>, DataDirError> {
         let prefix = bump_prefix(cluster_id);
         Ok(self.list(&self.path)?.iter().find_map(|name| name.strip_prefix(&prefix)?.parse().ok()))
     }
 
-    pub(crate) fn remove_recovery(&self, cluster_id: ClusterId) -> Result<(), DataDirError> {
+    pub fn remove_recovery(&self, cluster_id: ClusterId) -> Result<(), DataDirError> {
         self.remove(&self.path, &format!("{RECOVERED}{cluster_id}"))?;
         let bump = self.revision_bump(cluster_id)?;
         bump.map_or(Ok(()), |bump| self.remove(&self.path, &format!("{}{bump}", bump_prefix(cluster_id))))
@@ -84,16 +84,16 @@ impl<F: Fs> DataDirectory<F> {
 
     /// Makes a recovered learner count as a pending restore. It may be a drill, so it must stop no voter before a client
     /// has written to it.
-    pub(crate) fn await_first_write(&self) -> Result<(), DataDirError> {
+    pub fn await_first_write(&self) -> Result<(), DataDirError> {
         self.set_marker(FlagMarker::RestorePending, true)?;
         self.set_marker(FlagMarker::RestoreServed, false)
     }
 
-    pub(crate) fn has_marker(&self, marker: FlagMarker) -> Result<bool, DataDirError> {
+    pub fn has_marker(&self, marker: FlagMarker) -> Result<bool, DataDirError> {
         self.has_file(marker.file())
     }
 
-    pub(crate) fn set_marker(&self, marker: FlagMarker, is_set: bool) -> Result<(), DataDirError> {
+    pub fn set_marker(&self, marker: FlagMarker, is_set: bool) -> Result<(), DataDirError> {
         if self.has_marker(marker)? == is_set {
             return Ok(());
         }
@@ -101,7 +101,7 @@ impl<F: Fs> DataDirectory<F> {
     }
 
     /// Whether this node has learned that its cluster was recovered without it.
-    pub(crate) fn is_superseded(&self, cluster_id: ClusterId) -> Result<bool, DataDirError> {
+    pub fn is_superseded(&self, cluster_id: ClusterId) -> Result<bool, DataDirError> {
         self.has_file(&superseded_file(cluster_id))
     }
 

@@ -23,7 +23,7 @@ const VERSION: u8 = 1;
 
 /// A handle to the side files of one directory. It does not hold the directory's lock.
 #[derive(Clone)]
-pub(crate) struct SideFiles {
+pub struct SideFiles {
     fs: Arc<dyn DynFs>,
     dir: PathBuf,
 }
@@ -60,22 +60,22 @@ impl<F: Fs> DynFs for F {
 }
 
 impl<F: Fs> DataDirectory<F> {
-    pub(crate) fn side_files(&self) -> SideFiles {
+    pub fn side_files(&self) -> SideFiles {
         SideFiles { fs: Arc::new(self.fs.clone()), dir: self.path.clone() }
     }
 }
 
 impl SideFiles {
     /// Accesses the side files in `dir` without locking it, for read-only commands.
-    pub(crate) fn unlocked(dir: &Path) -> Self {
+    pub fn unlocked(dir: &Path) -> Self {
         Self { fs: Arc::new(raft_core::fs::StdFs), dir: dir.to_owned() }
     }
 
-    pub(crate) fn path(&self, file: SmallFile) -> PathBuf {
+    pub fn path(&self, file: SmallFile) -> PathBuf {
         self.dir.join(file.name())
     }
 
-    pub(crate) fn load<T: DeserializeOwned>(&self, file: SmallFile) -> Option<T> {
+    pub fn load<T: DeserializeOwned>(&self, file: SmallFile) -> Option<T> {
         self.try_load(file).unwrap_or_else(|error| {
             let path = self.path(file);
             tracing::warn!(%error, "cannot read {}, so the node continues without this file. Remove the file", path.display());
@@ -84,7 +84,7 @@ impl SideFiles {
     }
 
     /// Returns `None` only if the file is missing. A corrupt file fails with `InvalidData`.
-    pub(crate) fn try_load<T: DeserializeOwned>(&self, file: SmallFile) -> io::Result<Option<T>> {
+    pub fn try_load<T: DeserializeOwned>(&self, file: SmallFile) -> io::Result<Option<T>> {
         match self.fs.read(&self.path(file)) {
             Ok(bytes) => decode(&bytes).map(Some).ok_or_else(|| ErrorKind::InvalidData.into()),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -93,27 +93,27 @@ impl SideFiles {
     }
 
     /// Blocks on disk I/O.
-    pub(crate) fn store(&self, file: SmallFile, value: &impl Serialize) {
+    pub fn store(&self, file: SmallFile, value: &impl Serialize) {
         self.replace(file, Some(&encode(value)));
     }
 
     /// Like [`store`](Self::store), for a file that the node cannot do without.
-    pub(crate) fn try_store(&self, file: SmallFile, value: &impl Serialize) -> io::Result<()> {
+    pub fn try_store(&self, file: SmallFile, value: &impl Serialize) -> io::Result<()> {
         self.fs.replace(&self.dir, file.name(), Some(&encode(value)))
     }
 
     /// Blocks on disk I/O.
-    pub(crate) fn remove(&self, file: SmallFile) {
+    pub fn remove(&self, file: SmallFile) {
         self.replace(file, None);
     }
 
     /// Stores `value`, or removes the file if it is `None`. Runs on a blocking thread.
-    pub(crate) async fn update(&self, file: SmallFile, value: Option<impl Serialize>) {
+    pub async fn update(&self, file: SmallFile, value: Option<impl Serialize>) {
         self.warn_on_error(file, self.try_update(file, value).await);
     }
 
     /// Like [`update`](Self::update), for a file that the node cannot do without.
-    pub(crate) async fn try_update(&self, file: SmallFile, value: Option<impl Serialize>) -> io::Result<()> {
+    pub async fn try_update(&self, file: SmallFile, value: Option<impl Serialize>) -> io::Result<()> {
         let Self { fs, dir } = self.clone();
         let bytes = value.map(|value| encode(&value));
         tokio::task::spawn_blocking(move || fs.replace(&dir, file.name(), bytes.as_deref())).await?

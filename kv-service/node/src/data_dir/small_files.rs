@@ -10,7 +10,7 @@ use super::{DataDirError, DataDirectory};
 
 /// An event that replaces a data directory's log or cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Transition {
+pub enum Transition {
     /// The directory is initialised with an empty log and a new node id. An automatic restart can trigger this while the
     /// old log is only temporarily moved aside, so files that record faults are kept.
     NewNode,
@@ -24,14 +24,14 @@ macro_rules! small_files {
     ($($(#[$doc:meta])+ $file:ident = $name:literal,)+) => {
         /// A kind of marker or state file. Names ending in `-` are prefixes for empty marker files.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub(crate) enum SmallFile {
+        pub enum SmallFile {
             $($(#[$doc])+ $file,)+
         }
 
         impl SmallFile {
             const ALL: &[Self] = &[$(Self::$file),+];
 
-            pub(crate) const fn name(self) -> &'static str {
+            pub const fn name(self) -> &'static str {
                 match self {
                     $(Self::$file => $name,)+
                 }
@@ -124,7 +124,7 @@ impl SmallFile {
     }
 
     /// Whether `name` is one of a node's marker or state files.
-    pub(crate) fn is_known(name: &str) -> bool {
+    pub fn is_known(name: &str) -> bool {
         let format = name.strip_prefix(Self::Format.name());
         format.is_some_and(|number| number.parse::<u32>().is_ok())
             || Self::ALL.iter().any(|file| file.matches(name))
@@ -142,7 +142,7 @@ impl SmallFile {
 
 impl<F: Fs> DataDirectory<F> {
     /// Durably removes the files that do not survive the transition.
-    pub(crate) fn clear_for(&self, transition: Transition) -> Result<(), DataDirError> {
+    pub fn clear_for(&self, transition: Transition) -> Result<(), DataDirError> {
         for name in self.list(&self.path)? {
             let is_stale =
                 SmallFile::ALL.iter().any(|file| file.matches(&name) && !file.survives(transition));

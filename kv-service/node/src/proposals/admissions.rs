@@ -14,7 +14,7 @@ use super::Attempt;
 
 /// The leader's deduplication table: the forwarded commands accepted in its latest term, by process.
 #[derive(Default)]
-pub(crate) struct Admissions(Mutex<(Term, BTreeMap<u64, Window>)>);
+pub struct Admissions(Mutex<(Term, BTreeMap<u64, Window>)>);
 
 /// The sequence numbers accepted from one process, at or above its `floor`.
 #[derive(Default)]
@@ -25,7 +25,7 @@ struct Window {
 
 impl Admissions {
     /// Proposes a forwarded command in the attempt's term. A possible duplicate fails with [`ProposeError::Unknown`].
-    pub(crate) fn submit<M: StateMachine>(
+    pub fn submit<M: StateMachine>(
         self: &Arc<Self>,
         node: &NodeHandle<M>,
         attempt: Attempt,

@@ -16,10 +16,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{LogWindow, Settled};
 
-pub(crate) const TAG_BYTES: usize = 16;
+pub const TAG_BYTES: usize = 16;
 
 /// This process's pending commands. `R` is the state machine's reply.
-pub(crate) struct Tags<R> {
+pub struct Tags<R> {
     /// A random id, regenerated each time the node starts.
     process: u64,
     state: Mutex<State<R>>,
@@ -43,15 +43,15 @@ struct Pending<R> {
 }
 
 /// One command's tag. The command is tracked as pending until this is dropped.
-pub(crate) struct Tag<R> {
+pub struct Tag<R> {
     tags: Arc<Tags<R>>,
     sequence: u64,
 }
 
 /// One attempt to append a command. The order of the fields is part of the protocol.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct Attempt {
-    pub(crate) term: Term,
+pub struct Attempt {
+    pub term: Term,
     pub(super) process: u64,
     pub(super) sequence: u64,
     /// The process's lowest pending sequence number. The leader can forget anything below it.
@@ -59,7 +59,7 @@ pub(crate) struct Attempt {
 }
 
 impl Attempt {
-    pub(crate) fn tag(self) -> [u8; TAG_BYTES] {
+    pub fn tag(self) -> [u8; TAG_BYTES] {
         encode(self.process, self.sequence)
     }
 }
@@ -69,7 +69,7 @@ fn encode(process: u64, sequence: u64) -> [u8; TAG_BYTES] {
 }
 
 impl<R> Tags<R> {
-    pub(crate) fn new(process: u64) -> Arc<Self> {
+    pub fn new(process: u64) -> Arc<Self> {
         let state = State {
             last_sequence: 0,
             pending: BTreeMap::new(),
@@ -84,7 +84,7 @@ impl<R> Tags<R> {
         self.state.lock()
     }
 
-    pub(crate) fn next(self: &Arc<Self>) -> Tag<R> {
+    pub fn next(self: &Arc<Self>) -> Tag<R> {
         let mut state = self.state();
         state.last_sequence += 1;
         let sequence = state.last_sequence;
@@ -93,7 +93,7 @@ impl<R> Tags<R> {
     }
 
     /// Scans an applied block for the tags of pending commands. `tag_of` locates the tag in an entry's payload.
-    pub(crate) fn observe(&self, block: &Block, tag_of: impl Fn(&[u8]) -> Option<&[u8; TAG_BYTES]>) {
+    pub fn observe(&self, block: &Block, tag_of: impl Fn(&[u8]) -> Option<&[u8; TAG_BYTES]>) {
         let state = &mut *self.state();
         if block.first_index() != state.last.index.next() {
             state.gap_end = block.first_index().prev();
@@ -121,7 +121,7 @@ impl<R> Tags<R> {
     }
 
     /// Keeps the reply to an observed entry if it belongs to a pending command. Returns any other reply.
-    pub(crate) fn offer(&self, reply: Applied<R>) -> Option<Applied<R>> {
+    pub fn offer(&self, reply: Applied<R>) -> Option<Applied<R>> {
         let state = &mut *self.state();
         let sequence = state.applied.get(&reply.id.index);
         let Some(pending) = sequence.and_then(|sequence| state.pending.get_mut(sequence)) else {
@@ -132,23 +132,23 @@ impl<R> Tags<R> {
         None
     }
 
-    pub(crate) fn last_seen(&self) -> LogIndex {
+    pub fn last_seen(&self) -> LogIndex {
         self.state().last.index
     }
 }
 
 impl<R> Tag<R> {
-    pub(crate) fn bytes(&self) -> [u8; TAG_BYTES] {
+    pub fn bytes(&self) -> [u8; TAG_BYTES] {
         encode(self.tags.process, self.sequence)
     }
 
-    pub(crate) fn attempt(&self, term: Term) -> Attempt {
+    pub fn attempt(&self, term: Term) -> Attempt {
         let floor = self.tags.state().pending.keys().next().copied().unwrap_or(self.sequence);
         Attempt { term, process: self.tags.process, sequence: self.sequence, floor }
     }
 
     /// The command's reply, if this node has applied the command.
-    pub(crate) fn take_reply(&self) -> Option<Applied<R>> {
+    pub fn take_reply(&self) -> Option<Applied<R>> {
         self.tags.state().pending.get_mut(&self.sequence)?.reply.take()
     }
 

@@ -14,7 +14,7 @@ use raft_core::snapshot::SnapshotView;
 use raft_core::types::EntryId;
 use serde::{Deserialize, Serialize};
 
-use crate::replica::schemas::ByVersion;
+use crate::schemas::ByVersion;
 
 const MAGIC: &[u8; 8] = b"kv-appbk";
 const FORMAT: u32 = 1;

@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_service_node::outvoting::{Ballot, Verdict, judge};
 use raft_core::configuration::Configuration;
 use raft_core::types::{LogIndex, NodeId};
 use serde::{Serialize, Serializer};
 
-use crate::node::outvoting::{Ballot, Verdict, judge};
-use crate::replica::fingerprint::Fingerprint;
-use crate::replica::protocol::{Difference, DigestRequest};
+use crate::fingerprint::Fingerprint;
+use crate::protocol::{Difference, DigestRequest};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(in crate::replica) struct DigestResponse {
+pub(crate) struct DigestResponse {
     /// The member's applied index. A digest is present only if this is the requested index.
     pub(super) applied: LogIndex,
     pub(super) fingerprint: Option<Fingerprint>,
@@ -45,7 +45,7 @@ impl DigestResponse {
     }
 }
 
-pub(in crate::replica) struct Round {
+pub(crate) struct Round {
     pub(super) request: DigestRequest,
     pub(super) members: Arc<Configuration>,
     pub(super) responses: BTreeMap<NodeId, DigestResponse>,
@@ -56,11 +56,11 @@ impl Round {
         self.responses.keys().copied()
     }
 
-    pub(in crate::replica) fn slowest(&self) -> Duration {
+    pub(crate) fn slowest(&self) -> Duration {
         self.responses.values().map(|response| response.took).max().unwrap_or_default()
     }
 
-    pub(in crate::replica) fn has_digest_of(&self, id: NodeId) -> bool {
+    pub(crate) fn has_digest_of(&self, id: NodeId) -> bool {
         self.fingerprint(id).is_some()
     }
 
@@ -69,7 +69,7 @@ impl Round {
     }
 
     /// The members that did not respond at the requested index. A response without a digest counts.
-    pub(in crate::replica) fn missing(&self) -> Vec<String> {
+    pub(crate) fn missing(&self) -> Vec<String> {
         let has_responded =
             |id| self.responses.get(&id).is_some_and(|response| response.applied == self.request.at);
         let missing = self.members.members().iter().filter(|member| !has_responded(member.id));
@@ -92,7 +92,7 @@ impl Round {
         groups
     }
 
-    pub(in crate::replica) fn difference(&self) -> Option<Difference> {
+    pub(crate) fn difference(&self) -> Option<Difference> {
         let groups = self.groups();
         (groups.len() > 1).then_some(Difference { index: self.request.at, groups })
     }
@@ -129,7 +129,7 @@ impl Round {
     }
 
     /// The agreed fingerprint, if a majority returned a digest and all digests match.
-    pub(in crate::replica) fn agreed(&self) -> Option<Fingerprint> {
+    pub(crate) fn agreed(&self) -> Option<Fingerprint> {
         let is_agreed =
             self.difference().is_none() && self.members.quorum().agrees(|id| self.has_digest_of(id));
         let responses = self.responses.values().filter_map(|response| response.fingerprint);

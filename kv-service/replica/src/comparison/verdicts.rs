@@ -5,16 +5,16 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use kv_service_node::data_dir::{SideFiles, SmallFile};
 use parking_lot::Mutex;
 use raft_core::types::NodeId;
 
-use crate::node::data_dir::{SideFiles, SmallFile};
-use crate::replica::ExtraOptions;
-use crate::replica::proof::ReplayCheck;
-use crate::replica::records::RecordFile;
-use crate::replica::standing::Soundness;
+use crate::ExtraOptions;
+use crate::proof::ReplayCheck;
+use crate::records::RecordFile;
+use crate::standing::Soundness;
 
-pub(in crate::replica) struct Verdicts {
+pub(crate) struct Verdicts {
     node: NodeId,
     /// Holds the node's id while it is outvoted.
     file: RecordFile,
@@ -34,12 +34,7 @@ enum Vote {
 }
 
 impl Verdicts {
-    pub(in crate::replica) fn load(
-        files: SideFiles,
-        node: NodeId,
-        extra: &ExtraOptions,
-        is_on_disk: bool,
-    ) -> Self {
+    pub(crate) fn load(files: SideFiles, node: NodeId, extra: &ExtraOptions, is_on_disk: bool) -> Self {
         let file = RecordFile::new(files, SmallFile::Outvoted);
         let was_outvoted =
             extra.compare_interval.is_some() && file.load::<Option<NodeId>>().flatten() == Some(node);
@@ -83,7 +78,7 @@ impl Verdicts {
         }
     }
 
-    pub(in crate::replica) fn problem(&self) -> Option<String> {
+    pub(crate) fn problem(&self) -> Option<String> {
         self.is_outvoted().then(|| {
             format!(
                 "a majority of the replicas had another state than this one, so it serves no reads or commands until it \

@@ -7,9 +7,9 @@ use raft_core::node::Consistency;
 
 use super::DiskApplication;
 use super::state_machine::{OnDisk, codec};
-use crate::replica::StartError;
-use crate::replica::start::start;
-use crate::replica::{LeaderTerm, Replica, ReplicaBuilder};
+use crate::StartError;
+use crate::start::start;
+use crate::{LeaderTerm, Replica, ReplicaBuilder};
 
 /// A running replica of a [`DiskApplication`], started by [`ReplicaBuilder::start_on_disk`]. It dereferences to
 /// [`Replica`], which provides membership changes, backups, health checks and metrics.

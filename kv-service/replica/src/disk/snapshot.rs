@@ -15,8 +15,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::DatabaseView;
-use crate::replica::digest::skipped_field;
-use crate::replica::encoding::{self, PostcardError, UNSUPPORTED, Unencodable};
+use crate::digest::skipped_field;
+use crate::encoding::{self, PostcardError, UNSUPPORTED, Unencodable};
 
 const BUFFER_BYTES: usize = 64 << 10;
 const MAX_HEADER_FRAME_BYTES: u64 = 16;

@@ -14,11 +14,11 @@ use tokio::runtime::Handle;
 
 use super::snapshot::{self, Header, SnapshotReader};
 use super::{Batch, DatabaseView, DiskApplication};
-use crate::replica::StartError;
-use crate::replica::commands::Codec;
-use crate::replica::schemas::Reflection;
-use crate::replica::shape::{Shape, Shapes};
-use crate::replica::versions;
+use crate::StartError;
+use crate::commands::Codec;
+use crate::schemas::Reflection;
+use crate::shape::{Shape, Shapes};
+use crate::versions;
 
 /// The state machine inside a [`DiskReplica`](super::DiskReplica).
 #[derive(Debug)]

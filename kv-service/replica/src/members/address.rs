@@ -9,6 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_service_node::bootstrap::{GREETING_TIMEOUT, Introduction, MAX_GREETING_TIMEOUT};
+use kv_service_node::calls::call_once;
+use kv_service_node::calls::forward::Forwarder;
+use kv_service_node::reconfiguration::change_members;
 use parking_lot::Mutex;
 use raft_core::configuration::{Configuration, MemberChange};
 use raft_core::node::NodeHandle;
@@ -18,19 +22,15 @@ use raft_net::connector::Connector;
 use raft_net::{Dialer, Local};
 use tokio::time::{Instant, timeout};
 
-use crate::node::bootstrap::{GREETING_TIMEOUT, Introduction, MAX_GREETING_TIMEOUT};
-use crate::node::calls::call_once;
-use crate::node::calls::forward::Forwarder;
-use crate::node::reconfiguration::change_members;
-use crate::replica::Address;
-use crate::replica::protocol::Request;
+use crate::Address;
+use crate::protocol::Request;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The delay doubles up to this while the leader keeps the recorded address, as it does for a member behind a proxy.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(16);
 
-pub(in crate::replica) struct AddressRecorder<M: StateMachine> {
+pub(crate) struct AddressRecorder<M: StateMachine> {
     node: NodeHandle<M>,
     forwarder: Forwarder,
     connector: Arc<dyn Connector>,
@@ -40,7 +40,7 @@ pub(in crate::replica) struct AddressRecorder<M: StateMachine> {
 }
 
 impl<M: StateMachine> AddressRecorder<M> {
-    pub(in crate::replica) fn new(
+    pub(crate) fn new(
         node: &NodeHandle<M>,
         forwarder: &Forwarder,
         connector: &Arc<dyn Connector>,
@@ -56,7 +56,7 @@ impl<M: StateMachine> AddressRecorder<M> {
     }
 
     /// Announces this replica's address whenever the cluster may have recorded another, until the node stops.
-    pub(in crate::replica) async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let Local { node_id: id, peer_address: address, .. } = &self.local;
         let mut observed = self.node.observe();
         let mut delay = RETRY_DELAY;
@@ -105,7 +105,7 @@ impl<M: StateMachine> AddressRecorder<M> {
     }
 
     /// Makes one attempt to record `address` for member `id`. A follower passes the request on to its leader.
-    pub(in crate::replica) async fn record(&self, id: NodeId, address: String) {
+    pub(crate) async fn record(&self, id: NodeId, address: String) {
         let now = self.node.observe().borrow().clone();
         let Some(leader) = now.leader else { return };
         if leader != self.local.node_id {

@@ -9,7 +9,7 @@ const MAX_LISTED: usize = 3;
 
 /// Describes each field that differs between two shapes. Appended variants and widened integers are not reported.
 #[derive(Debug, Default)]
-pub(in crate::replica) struct Changes {
+pub(crate) struct Changes {
     /// Changes that make the reader decode the wrong values.
     pub(super) misread: Vec<String>,
     /// Changes that may be harmless, such as renames or narrowed integers. A value that the reader does not support
@@ -18,19 +18,19 @@ pub(in crate::replica) struct Changes {
     /// Trailing variants missing from the reader. They are also reported as warnings.
     pub(super) removed: Vec<String>,
     /// Whether a `String` has become a byte string, or the reverse.
-    pub(in crate::replica) has_retyped_text: bool,
+    pub(crate) has_retyped_text: bool,
 }
 
 impl Changes {
-    pub(in crate::replica) fn misread(&self) -> Option<String> {
+    pub(crate) fn misread(&self) -> Option<String> {
         summarize(&self.misread)
     }
 
-    pub(in crate::replica) fn warnings(&self) -> Option<String> {
+    pub(crate) fn warnings(&self) -> Option<String> {
         summarize(&[&self.removed[..], &self.warnings].concat())
     }
 
-    pub(in crate::replica) fn removed(&self) -> Option<String> {
+    pub(crate) fn removed(&self) -> Option<String> {
         summarize(&self.removed)
     }
 }

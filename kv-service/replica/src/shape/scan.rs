@@ -11,7 +11,7 @@ enum ScanError {
 
 impl Shape {
     /// Whether the type certainly cannot decode these bytes.
-    pub(in crate::replica) fn rejects(&self, mut bytes: &[u8]) -> bool {
+    pub(crate) fn rejects(&self, mut bytes: &[u8]) -> bool {
         matches!(self.skip(0, &mut bytes), Err(ScanError::Unsupported))
     }
 

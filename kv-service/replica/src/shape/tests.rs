@@ -201,7 +201,7 @@ fn the_panic_hook_gets_all_panics_except_those_of_a_probe() {
 
 #[test]
 fn the_probe_sees_the_replies_in_sessions() {
-    use crate::replica::{SessionError, Sessions};
+    use crate::{SessionError, Sessions};
     assert_eq!(unknown::<(Sessions<Result<u64, SessionError>>, Role)>(), Vec::<String>::new());
     assert!(changes::<Sessions<u64>, Sessions<i64>>().misread().is_some());
 }

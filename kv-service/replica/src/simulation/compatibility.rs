@@ -13,8 +13,8 @@ use super::history::{
     Comparable, Finding, History, REPLAYS, apply, decode_entry, entry_bytes, panic_in_apply, save,
 };
 use super::text::{name, sorted, truncated_debug};
-use crate::replica::application::{Application, codec, shapes};
-use crate::replica::encoding::PostcardError;
+use crate::application::{Application, codec, shapes};
+use crate::encoding::PostcardError;
 
 /// How many old commands must decode in the new program before an unknown variant is diagnosed as a new command.
 const OLD_COMMAND_SAMPLES: usize = 256;

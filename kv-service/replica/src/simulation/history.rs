@@ -8,16 +8,16 @@ use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
+use kv_service_node::proposals::TAG_BYTES;
 use raft_core::state_machine::StateMachine;
 use raft_core::testing::dice::Dice;
 use raft_core::types::LogIndex;
 
 use super::text::truncated_debug;
 use super::{Cause, Transition};
-use crate::node::proposals::TAG_BYTES;
-use crate::replica::application::{Application, Simple, codec, snapshot_view};
-use crate::replica::encoding::{UNSUPPORTED, append_trailer, encode};
-use crate::replica::ending::panic_message;
+use crate::application::{Application, Simple, codec, snapshot_view};
+use crate::encoding::{UNSUPPORTED, append_trailer, encode};
+use crate::ending::panic_message;
 
 /// The number of replays used to rule out nondeterminism. One is not enough, because a hash map can have the same
 /// iteration order twice by chance.

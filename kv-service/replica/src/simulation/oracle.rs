@@ -19,7 +19,7 @@ use super::compatibility::{ProgramPair, ReplyComparator};
 use super::history::{Comparable, Entry, Finding, History, Subject, decode_entry, wrong_snapshot};
 use super::node::{Observer, Process};
 use super::rollout::{Program, Rollout};
-use crate::replica::application::Application;
+use crate::application::Application;
 
 /// RNG stream id for generating commands, distinct from the simulator's streams.
 const STREAM: u64 = 0xC0DE << 32;

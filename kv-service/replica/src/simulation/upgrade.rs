@@ -12,7 +12,7 @@ use std::sync::Arc;
 use super::history::Subject;
 use super::oracle::OldProgram;
 use super::{Dice, Failure, Report, Simulation, Transition};
-use crate::replica::Application;
+use crate::Application;
 
 /// Tests a rolling upgrade from application `Old` to `A`. Created by [`Simulation::upgrade_from`].
 ///

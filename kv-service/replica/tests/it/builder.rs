@@ -10,8 +10,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::FutureExt;
 use futures_util::future::{join_all, select};
-use kv_service::replica::Consistency::Linearizable;
-use kv_service::replica::{
+use kv_service_replica::Consistency::Linearizable;
+use kv_service_replica::{
     ApplyError, Batch, BoxStream, CompareError, Connector, DatabaseView, DiskApplication, EntryId,
     MemberError, Options, ProposeError, ReadError, ReplicaBuilder, SnapshotReader, StartError, TlsFiles,
     with_call_timeout,
@@ -22,7 +22,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::{Counter, Node, TestSite, leader, sum};
-use crate::cluster::{WAIT_TIMEOUT, eventually};
+use crate::waiting::{WAIT_TIMEOUT, eventually};
 
 const SHORT: Duration = Duration::from_millis(50);
 

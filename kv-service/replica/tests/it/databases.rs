@@ -8,15 +8,15 @@ use std::fs;
 use std::path::PathBuf;
 
 use futures_util::future::join_all;
-use kv_service::replica::Consistency::Linearizable;
-use kv_service::replica::{
+use kv_service_replica::Consistency::Linearizable;
+use kv_service_replica::{
     CompareError, DiskReplica, ExtraOptions, Options, ProposeError, StartError, restore_backup,
 };
 use tokio::sync::oneshot;
 
 use super::TestSite;
-use crate::cluster::{WAIT_TIMEOUT, eventually};
-use crate::replica::builder;
+use crate::builder;
+use crate::waiting::{WAIT_TIMEOUT, eventually};
 use ledger::Command::{Clear, Push};
 use ledger::{Ledger, Quirk};
 

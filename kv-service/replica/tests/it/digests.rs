@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use kv_service::replica::{Application, ExtraOptions, OldVersion, Options, Replica, Simple};
+use kv_service_replica::{Application, ExtraOptions, OldVersion, Options, Replica, Simple};
 use serde::{Deserialize, Serialize};
 
 use super::TestSite;
-use crate::cluster::{WAIT_TIMEOUT, eventually};
-use crate::replica::builder;
+use crate::builder;
+use crate::waiting::{WAIT_TIMEOUT, eventually};
 
 /// With `UNIQUE`, the queue has a rule that refuses a repeated job.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -98,7 +98,7 @@ async fn a_starting_replica_compares_at_once_and_a_difference_holds_the_version(
     replicas.pop().unwrap().stop().await.unwrap();
     replicas.push(start(2, None).await);
     eventually("the same difference", async || replicas[2].difference()).await;
-    assert_eq!(replicas[2].execute(&()).await, Err(kv_service::replica::ProposeError::TooNew { version: 1 }));
+    assert_eq!(replicas[2].execute(&()).await, Err(kv_service_replica::ProposeError::TooNew { version: 1 }));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -108,7 +108,7 @@ async fn a_difference_is_found_under_constant_load() {
     let load =
         join_all((0..32).map(async |client| while replicas[client % 2 * 2].execute(&1).await.is_ok() {}));
     let found = async {
-        replicas[0].node().wait_applied(kv_service::replica::LogIndex(500)).await.unwrap();
+        replicas[0].node().wait_applied(kv_service_replica::LogIndex(500)).await.unwrap();
         eventually("a difference", async || {
             replicas[0].difference().filter(|found| found.groups[0].len() == 2)
         })
@@ -159,7 +159,7 @@ async fn a_new_program_has_the_digest_of_the_old_one_and_an_application_can_repl
 
         fn state_digest(&self, _: u32) -> Option<u64> {
             DIGESTS.fetch_add(1, Ordering::Relaxed);
-            kv_service::replica::digest_of(&self.0.sum)
+            kv_service_replica::digest_of(&self.0.sum)
         }
     }
     let site = TestSite::new(3);
@@ -213,7 +213,7 @@ async fn replacing_text_with_bytes_leaves_no_alarm_about_a_digest_that_tells_the
         }
 
         fn state_digest(&self, _: u32) -> Option<u64> {
-            kv_service::replica::digest_of(self)
+            kv_service_replica::digest_of(self)
         }
     }
     let site = TestSite::new(1);

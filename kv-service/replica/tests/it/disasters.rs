@@ -3,13 +3,13 @@
 use std::assert_matches;
 
 use futures_util::future::join_all;
-use kv_service::replica::{
+use kv_service_replica::{
     Application, BackupError, Consistency, ExtraOptions, MemberError, MemberRole, OldVersion, Options,
     RecoverError, Simple, Survivor, restore_backup,
 };
 
 use super::{TestSite, leader, sum};
-use crate::cluster::eventually;
+use crate::waiting::eventually;
 
 fn options(site: &TestSite, at: usize, directory: &str) -> (Options, ExtraOptions) {
     let dir = site.dir.path().join(format!("{directory}{at}"));

@@ -5,14 +5,14 @@ mod moves;
 use std::assert_matches;
 use std::sync::Arc;
 
-use kv_service::replica::{
+use kv_service_replica::{
     Application, ApplyError, Block, Consistency, EntryKind, ExtraOptions, Halt, Options, Replica, Simple,
     SnapshotView, StateMachine,
 };
 use serde::{Deserialize, Serialize};
 
 use super::{Counter, TestSite};
-use crate::replica::builder;
+use crate::builder;
 
 /// Starts the only replica of a cluster.
 pub(super) async fn start_alone<M: StateMachine>(site: &TestSite, machine: M) -> Replica<M> {

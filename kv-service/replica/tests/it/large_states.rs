@@ -4,13 +4,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use kv_service::replica::{Application, Consistency, Event, Simple};
+use kv_service_replica::{Application, Consistency, Event, Simple};
 use serde::{Deserialize, Serialize};
 
 use super::TestSite;
 use super::digests::start;
 use super::failures::start_alone;
-use crate::cluster::eventually;
+use crate::waiting::eventually;
 
 static IS_BLOCKED: AtomicBool = AtomicBool::new(false);
 static CLONES_IN_PROGRESS: AtomicU64 = AtomicU64::new(0);

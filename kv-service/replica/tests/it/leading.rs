@@ -3,12 +3,12 @@
 use std::assert_matches;
 use std::sync::Arc;
 
-use kv_service::replica::{Consistency, LeaderTerm, ProposeError, Simple, Term};
+use kv_service_replica::{Consistency, LeaderTerm, ProposeError, Simple, Term};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::time::timeout;
 
 use super::{Counter, TestSite, leader, sum};
-use crate::cluster::{WAIT_TIMEOUT, eventually};
+use crate::waiting::{WAIT_TIMEOUT, eventually};
 
 #[derive(Debug, PartialEq)]
 enum Report {

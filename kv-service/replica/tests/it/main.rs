@@ -1,5 +1,7 @@
 //! Tests replicas of an application's own state machine.
 
+#[path = "../../../testkit/addresses.rs"]
+mod addresses;
 mod builder;
 mod databases;
 mod digests;
@@ -8,21 +10,25 @@ mod failures;
 mod large_states;
 mod leading;
 mod mistakes;
-mod on_disk;
 mod orderly_stop;
 mod preferred_leader;
 mod standing;
 mod versions;
+#[path = "../../../testkit/waiting.rs"]
+mod waiting;
 
 use std::assert_matches;
+use std::fs;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use kv_service::replica::{
+use kv_service_replica::{
     Application, Consistency, Event, ExtraOptions, MemberError, MemberRole, Options, ProposeError, ReadError,
     Replica, ReplicaBuilder, Simple, TlsFiles,
 };
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 use tokio::io::copy_bidirectional;
@@ -30,8 +36,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use crate::cluster::{WAIT_TIMEOUT, eventually, free_addresses};
-use crate::encryption::Certificates;
+use crate::addresses::free_addresses;
+use crate::waiting::{WAIT_TIMEOUT, eventually};
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Counter(i64);
@@ -296,13 +302,28 @@ async fn the_streams_show_each_command_and_each_leader() {
     assert!(events.next().await.is_none());
 }
 
+/// Writes a CA, and one certificate that all replicas share.
+fn write_certificates(directory: &Path) -> TlsFiles {
+    let mut params = CertificateParams::default();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.distinguished_name.push(DnType::CommonName, "CA");
+    let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().expect("a key")).expect("a CA");
+    let key = KeyPair::generate().expect("a key");
+    let params = CertificateParams::new(["node.kvd".to_owned()]).expect("a DNS name");
+    let certificate = params.signed_by(&key, &ca).expect("a certificate");
+    let write = |name: &str, text: String| {
+        let path = directory.join(name);
+        fs::write(&path, text).expect("the directory is writable");
+        path
+    };
+    let identity = (write("node.pem", certificate.pem()), write("node-key.pem", key.serialize_pem()));
+    TlsFiles { authority: write("ca.pem", ca.pem()), identity: Some(identity) }
+}
+
 #[tokio::test]
 async fn replicas_with_certificates_refuse_one_without() {
     let site = TestSite::new(4);
-    let directory = site.dir.path().join("certificates");
-    Certificates::new(directory.clone());
-    let identity = Some((directory.join("node1.pem"), directory.join("node1-key.pem")));
-    let files = TlsFiles { authority: directory.join("ca.pem"), identity };
+    let files = write_certificates(site.dir.path());
     let replicas =
         join_all((0..3).map(|at| site.start(at, "", |_, extra| extra.tls = Some(files.clone())))).await;
     for (replica, expected) in replicas.iter().zip(1..) {
@@ -317,11 +338,13 @@ async fn replicas_with_certificates_refuse_one_without() {
         join: Vec::new(),
     };
     assert!(
-        raft_net::greet(&kv_client::TcpConnector, &site.addresses[0], &local, WAIT_TIMEOUT).await.is_err()
+        raft_net::greet(&raft_net::connector::TcpConnector, &site.addresses[0], &local, WAIT_TIMEOUT)
+            .await
+            .is_err()
     );
 }
 
-pub(crate) fn builder(options: Options, extra: ExtraOptions) -> ReplicaBuilder {
+fn builder(options: Options, extra: ExtraOptions) -> ReplicaBuilder {
     let mut builder = ReplicaBuilder::new(options);
     builder.extra = extra;
     builder

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use futures_util::future::join_all;
-use kv_service::replica::{
+use kv_service_replica::{
     Application, ApplyError, Block, CompareError, EntryId, ExtraOptions, LogIndex, MemberError, OldVersion,
     Options, ProposeError, Replica, ReplicaBuilder, Simple, SnapshotView, StartError, StateMachine, Term,
 };
@@ -20,8 +20,8 @@ use serde::{Deserialize, Serialize};
 use super::TestSite;
 use super::failures::start_alone;
 use super::versions::{start, state, take_snapshot};
-use crate::cluster::{WAIT_TIMEOUT, eventually};
-use crate::replica::builder;
+use crate::builder;
+use crate::waiting::{WAIT_TIMEOUT, eventually};
 
 #[derive(Clone, Serialize, Deserialize)]
 struct List<T>(Vec<T>);

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use kv_service::replica::Consistency::{Linearizable, Serializable};
-use kv_service::replica::{MemberError, ProposeError, ReadError, with_call_timeout};
+use kv_service_replica::Consistency::{Linearizable, Serializable};
+use kv_service_replica::{MemberError, ProposeError, ReadError, with_call_timeout};
 use tokio::time::timeout;
 
 use super::{Node, TestSite, leader, sum};
-use crate::cluster::{WAIT_TIMEOUT, eventually};
+use crate::waiting::{WAIT_TIMEOUT, eventually};
 
 /// Adds 1 until the replica stops. Even-numbered writers send untagged commands, which are never retried in doubt.
 async fn write_until_stopped(replica: &Node, writer: usize, acknowledged: &AtomicI64) {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use kv_service::replica::Consistency::{Linearizable, Serializable};
-use kv_service::replica::{
+use kv_service_replica::Consistency::{Linearizable, Serializable};
+use kv_service_replica::{
     Event, ExtraOptions, Options, ProposeError, ReadError, Survivor, with_call_timeout,
 };
 use tokio::sync::mpsc::unbounded_channel;
@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use super::digests::start;
 use super::{Counter, Node, TestSite, leader, sum};
-use crate::cluster::{WAIT_TIMEOUT, eventually};
+use crate::waiting::{WAIT_TIMEOUT, eventually};
 
 const MOMENT: Duration = Duration::from_millis(300);
 

@@ -4,7 +4,7 @@ mod under_load;
 
 use std::assert_matches;
 
-use kv_service::replica::{
+use kv_service_replica::{
     Application, Consistency, Event, ExtraOptions, MemberError, OldVersion, Options, ProposeError, Replica,
     ReplicaBuilder, Simple, StartError,
 };
@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use super::TestSite;
 use super::failures::start_alone;
-use crate::cluster::{WAIT_TIMEOUT, eventually};
-use crate::replica::builder;
+use crate::builder;
+use crate::waiting::{WAIT_TIMEOUT, eventually};
 
 /// Version 1 accepts each job.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fs, thread};
 
-use kv_service::replica::{
+use kv_service_replica::{
     Application, ApplyError, Batch, DatabaseView, DiskApplication, EntryId, OldCommands, OldVersion,
     SessionError, SessionId, Sessions, SnapshotReader, digest_of,
 };

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use kv_service::replica::{ExtraOptions, Options, StartError};
+use kv_service_replica::{ExtraOptions, Options, StartError};
 use tempfile::TempDir;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};

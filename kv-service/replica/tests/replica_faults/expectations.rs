@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
-use kv_service::replica::{Consistency, MemberRole};
+use kv_service_replica::{Consistency, MemberRole};
 
 use crate::applications::{Command, Journal};
 use crate::callers::Callers;

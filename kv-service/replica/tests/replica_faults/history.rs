@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kv_service::replica::ProposeError;
+use kv_service_replica::ProposeError;
 use serde_json::json;
 
 use crate::Violation;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use kv_service::replica::{LeaderTerm, OnDisk, ProposeError, Replica, Simple, StateMachine, Term};
+use kv_service_replica::{LeaderTerm, OnDisk, ProposeError, Replica, Simple, StateMachine, Term};
 use tokio::time::sleep;
 
 use crate::Violation;

@@ -7,7 +7,7 @@
 //! * `KV_HISTORY`: a file that receives the calls, for `xtask/porcupine`.
 //! * `KV_LOG`: a filter for the replicas' log, such as `info`.
 
-#[path = "../../testkit/addresses.rs"]
+#[path = "../../../testkit/addresses.rs"]
 mod addresses;
 mod applications;
 mod callers;
@@ -80,7 +80,6 @@ fn prepare_process() {
         PANICS.fetch_add(1, Ordering::Relaxed);
         report(panic);
     }));
-    #[cfg(feature = "server")]
     if let Ok(filter) = env::var("KV_LOG") {
         tracing_subscriber::fmt().with_env_filter(filter).with_test_writer().init();
     }

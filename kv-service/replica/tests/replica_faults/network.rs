@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use kv_service::replica::{BoxStream, Connector};
+use kv_service_replica::{BoxStream, Connector};
 use raft_net::connector::PeerConnector;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, duplex, split};
 use tokio::sync::{Notify, watch};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kv_service::replica::{
+use kv_service_replica::{
     Application, Consistency, DiskReplica, Event, ExtraOptions, Options, ProposeError, ReadError, Replica,
     ReplicaBuilder, Simple, StartError,
 };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use kv_service::replica::{ProposeError, with_call_timeout};
+use kv_service_replica::{ProposeError, with_call_timeout};
 use tokio::time::sleep;
 
 use crate::Violation;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{join_all, try_join_all};
-use kv_service::replica::{Consistency, MemberRole};
+use kv_service_replica::{Consistency, MemberRole};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::applications::{Command, DIGEST_DELAY, DigestDelay, Journal};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use kv_service::replica::{ProposeError, SessionError, SessionId};
+use kv_service_replica::{ProposeError, SessionError, SessionId};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{sleep, timeout};

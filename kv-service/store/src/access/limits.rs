@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use kv_client::command::{AccessError, KeyRange, Permission, ROOT, RoleLimits, RoleUsage, UserId};
 
 use super::{Access, readable};
-use crate::store::keys::{Keys, granter_id};
-use crate::store::{KEY_OVERHEAD_BYTES, Store};
+use crate::keys::{Keys, granter_id};
+use crate::{KEY_OVERHEAD_BYTES, Store};
 
 /// What counts towards one role.
 #[derive(Debug, Default)]
-pub(in crate::store) struct Scope {
+pub(crate) struct Scope {
     /// The disjoint ranges that the role may write.
     ranges: Vec<(Vec<u8>, Vec<u8>)>,
     granters: Vec<u64>,
     /// The role's users, except those with the role `root`, which have no limits.
-    pub(in crate::store) limited_users: Vec<UserId>,
+    pub(crate) limited_users: Vec<UserId>,
 }
 
 impl Scope {
@@ -31,7 +31,7 @@ impl Scope {
     }
 
     /// See [`RoleUsage::bytes`]. Takes O(log n) for each range and user.
-    pub(in crate::store) fn bytes(&self, keys: &Keys) -> u64 {
+    pub(crate) fn bytes(&self, keys: &Keys) -> u64 {
         let ranges = self.ranges.iter().map(|(start, end)| keys.quota_used_in(KeyRange { start, end }));
         ranges.sum::<u64>() + self.leases(keys) * KEY_OVERHEAD_BYTES
     }
@@ -39,12 +39,12 @@ impl Scope {
 
 impl Access {
     /// The roles that have a limit.
-    pub(crate) const fn limits(&self) -> &BTreeMap<String, RoleLimits> {
+    pub const fn limits(&self) -> &BTreeMap<String, RoleLimits> {
         &self.limits
     }
 
     /// Ignores the limits of unknown roles.
-    pub(in crate::store) fn set_limits(&mut self, mut limits: BTreeMap<String, RoleLimits>) {
+    pub(crate) fn set_limits(&mut self, mut limits: BTreeMap<String, RoleLimits>) {
         limits.retain(|role, _| self.roles.contains_key(role));
         self.limits = limits;
     }
@@ -67,7 +67,7 @@ impl Access {
         Ok(())
     }
 
-    pub(in crate::store) fn scopes(&self, is_wanted: impl Fn(&str) -> bool) -> BTreeMap<&str, Scope> {
+    pub(crate) fn scopes(&self, is_wanted: impl Fn(&str) -> bool) -> BTreeMap<&str, Scope> {
         let wanted = self.roles.iter().filter(|(role, _)| is_wanted(role));
         let mut scopes =
             BTreeMap::from_iter(wanted.map(|(role, permissions)| (&**role, Scope::new(permissions))));
@@ -86,7 +86,7 @@ impl Access {
 
 impl Store {
     /// The usage of the wanted roles, sorted by name.
-    pub(crate) fn role_usage(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<RoleUsage> {
+    pub fn role_usage(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<RoleUsage> {
         let (access, keys) = (self.access(), &self.state.keys);
         let measure = |(role, scope): (&str, Scope)| {
             let mut usage = RoleUsage::default();

@@ -6,7 +6,7 @@ use super::{AccessMode, Rights, granted_ranges};
 
 impl<'a> Rights<'a> {
     /// Returns sorted and disjoint ranges.
-    pub(in crate::store) fn readable_ranges(self) -> Vec<KeyRange<'a>> {
+    pub(crate) fn readable_ranges(self) -> Vec<KeyRange<'a>> {
         let Some((access, user)) = self.0 else { return vec![KeyRange::default()] };
         merge(granted_ranges(access, user, AccessMode::Read).collect())
     }

@@ -10,30 +10,30 @@ use super::{Access, User};
 
 impl Access {
     /// Whether authentication is enabled but there is no token-signing secret yet.
-    pub(crate) const fn awaits_secret(&self) -> bool {
+    pub const fn awaits_secret(&self) -> bool {
         self.enabled && self.secret.is_none()
     }
 
-    pub(in crate::store) const fn remove_secret(&mut self) {
+    pub(crate) const fn remove_secret(&mut self) {
         self.secret = None;
     }
 
-    pub(crate) fn user_count(&self) -> usize {
+    pub fn user_count(&self) -> usize {
         self.users.len()
     }
 
-    pub(crate) fn passwords(&self) -> impl Iterator<Item = &PasswordHash> {
+    pub fn passwords(&self) -> impl Iterator<Item = &PasswordHash> {
         self.users.values().filter_map(|user| user.password.as_ref())
     }
 
     /// Adds a user imported from etcd. Ids start at 1.
-    pub(crate) fn load_user(&mut self, name: &str, password: Option<PasswordHash>, roles: Vec<String>) {
+    pub fn load_user(&mut self, name: &str, password: Option<PasswordHash>, roles: Vec<String>) {
         let user = User { name: name.to_owned(), password, roles: roles.into_iter().collect() };
         self.users.insert(UserId(self.users.len() as u64 + 1), user);
     }
 
     /// Adds a role imported from etcd, merging permissions for the same range.
-    pub(crate) fn load_role(&mut self, name: &str, mut permissions: Vec<Permission>) {
+    pub fn load_role(&mut self, name: &str, mut permissions: Vec<Permission>) {
         permissions.sort_by(|left, right| (&left.start, &left.end).cmp(&(&right.start, &right.end)));
         permissions.dedup_by(|later, kept| {
             let is_same = later.keys() == kept.keys();
@@ -46,7 +46,7 @@ impl Access {
 
     /// Completes an import. If authentication is enabled, the auth revision starts at `revision - 1`, because the first
     /// leader increments it when it sets the secret.
-    pub(crate) fn finish_loading(&mut self, enabled: bool, revision: u64) {
+    pub fn finish_loading(&mut self, enabled: bool, revision: u64) {
         self.enabled = enabled;
         // Use at least revision 1 if anything was loaded, because snapshots omit users and roles while the auth revision is 0.
         let min_revision = u64::from(*self != Self::default());

@@ -4,11 +4,11 @@ use kv_client::command::{AccessChange, Command, Permission};
 use raft_core::block::{EntryKind, EntryRef};
 
 use super::{Access, Rights, User, covers};
-use crate::store::Entry;
+use crate::Entry;
 
 impl Access {
     /// Applies the entry if it changes users or roles. This follows a log without the cost of applying its other entries.
-    pub(crate) fn replay(&mut self, entry: &EntryRef<'_>) {
+    pub fn replay(&mut self, entry: &EntryRef<'_>) {
         if entry.kind != EntryKind::Normal {
             return;
         }
@@ -25,7 +25,7 @@ impl Access {
     }
 
     /// Names what these users and roles allow, but the `later` ones do not.
-    pub(crate) fn revoked_in(&self, later: &Self) -> Vec<String> {
+    pub fn revoked_in(&self, later: &Self) -> Vec<String> {
         let mut revoked = Vec::new();
         if later.enabled && !self.enabled {
             revoked.push("access without authentication".to_owned());

@@ -33,7 +33,7 @@ struct Published {
 }
 
 impl SharedAccess {
-    pub(crate) fn durable(
+    pub fn durable(
         saved: Option<(LogIndex, Access)>,
         requires_authentication: bool,
         save: impl Fn(LogIndex, &Access) + Send + Sync + 'static,
@@ -53,48 +53,45 @@ impl SharedAccess {
     /// The rules by which this node checks its clients. Applying an entry uses `applied` itself.
     ///
     /// Invariant (never open): a node with `initial-root-hash` admits nobody while authentication is disabled.
-    pub(in crate::store) fn in_force<'a>(&self, applied: &'a Arc<Access>) -> &'a Arc<Access> {
+    pub(crate) fn in_force<'a>(&self, applied: &'a Arc<Access>) -> &'a Arc<Access> {
         if self.0.requires_authentication && !applied.is_enabled() { &LOCKED } else { applied }
     }
 
     /// The change that the leader must propose next, if any. `initial_root` is a member's `initial-root-hash`.
-    pub(crate) fn missing_change(
-        &self,
-        initial_root: Option<&PasswordHash>,
-    ) -> Option<AccessChange<PasswordHash>> {
+    pub fn missing_change(&self, initial_root: Option<&PasswordHash>) -> Option<AccessChange<PasswordHash>> {
         let applied = self.0.current.borrow();
         // Any change creates the secret, after which clients can log in. So `root` gets its password first.
         let step = initial_root.and_then(|password| applied.initial_step(password));
         step.or_else(|| applied.awaits_secret().then_some(AccessChange::Enable))
     }
 
-    pub(crate) async fn wait_until(&self, mut condition: impl FnMut(&Access) -> bool) {
+    pub async fn wait_until(&self, mut condition: impl FnMut(&Access) -> bool) {
         // The wait cannot fail, because this value holds the sender.
         drop(self.0.current.subscribe().wait_for(|applied| condition(self.in_force(applied))).await);
     }
 
     /// Whether rule changes are persisted, and therefore block on disk I/O.
-    pub(in crate::store) fn is_durable(&self) -> bool {
+    pub(crate) fn is_durable(&self) -> bool {
         self.0.save.is_some()
     }
 
     /// The saved rules, if they were saved at a log index after `applied`.
-    pub(in crate::store) fn newer_than(&self, applied: LogIndex) -> Option<&Arc<Access>> {
+    pub(crate) fn newer_than(&self, applied: LogIndex) -> Option<&Arc<Access>> {
         self.0.saved.as_ref().filter(|(index, _)| applied < *index).map(|(_, access)| access)
     }
 
     /// Whether a running node applies this entry for the first time, as far as it knows.
-    pub(in crate::store) fn is_news(&self, index: LogIndex) -> bool {
+    pub(crate) fn is_news(&self, index: LogIndex) -> bool {
         self.is_durable() && self.0.saved.as_ref().is_none_or(|(saved, _)| *saved < index)
     }
 
     /// Whether the rules were saved at this log index.
-    pub(in crate::store) fn was_saved_at(&self, applied: LogIndex) -> bool {
+    pub(crate) fn was_saved_at(&self, applied: LogIndex) -> bool {
         self.0.saved.as_ref().is_some_and(|(index, _)| applied == *index)
     }
 
     /// Publishes the rules as of log index `applied`, unless the saved rules are newer.
-    pub(in crate::store) fn set(&self, applied: LogIndex, access: &Arc<Access>) {
+    pub(crate) fn set(&self, applied: LogIndex, access: &Arc<Access>) {
         if self.newer_than(applied).is_some() {
             return;
         }

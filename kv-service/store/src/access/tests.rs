@@ -64,7 +64,7 @@ fn attaching_a_key_to_a_lease_needs_write_access_to_all_keys_of_the_lease() {
     let put = |key| Operation::Put(Put { key, value: Some(b""), lease: Some(7), previous: false });
     let then = vec![put(b"a1"), put(b"a2"), put(b"a3")];
     let command = Command::Transaction(Transaction { then, ..Transaction::default() });
-    let mut keys = crate::store::keys::Keys::default();
+    let mut keys = crate::keys::Keys::default();
     let mut draft = keys.draft();
     for (key, lease, allowed) in [(b"a4", 7, true), (b"b1", 8, true), (b"a5", 7, true), (b"b2", 7, false)] {
         keys.put(&mut draft, key, Some(b""), Some(lease));

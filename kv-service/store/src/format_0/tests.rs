@@ -4,7 +4,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::Term;
 
 use super::Entry;
-use crate::store::Store;
+use crate::Store;
 
 const NO_SESSION: [u64; 3] = [0; 3];
 

@@ -26,53 +26,53 @@ const FEW_KEYS: usize = 1000;
 
 /// A key, or a directory: all keys that share a prefix up to the next slash.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum LevelEntry {
+pub enum LevelEntry {
     Directory { prefix: Vec<u8>, keys: u64 },
     Key { key: Vec<u8>, meta: KeyMeta, value: Bytes },
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Level {
-    pub(crate) entries: Vec<LevelEntry>,
+pub struct Level {
+    pub entries: Vec<LevelEntry>,
     /// The number of keys across all pages.
-    pub(crate) keys: u64,
+    pub keys: u64,
     /// The first key of the next page.
-    pub(crate) next: Option<Vec<u8>>,
+    pub next: Option<Vec<u8>>,
 }
 
 /// One revision's changes to the requested keys.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Revision {
-    pub(crate) revision: u64,
-    pub(crate) count: u64,
-    pub(crate) has_puts: bool,
-    pub(crate) has_deletions: bool,
+pub struct Revision {
+    pub revision: u64,
+    pub count: u64,
+    pub has_puts: bool,
+    pub has_deletions: bool,
     /// The first changed keys, with their new values.
-    pub(crate) listed: Vec<(Vec<u8>, Option<Bytes>)>,
-    pub(crate) common_prefix: Vec<u8>,
+    pub listed: Vec<(Vec<u8>, Option<Bytes>)>,
+    pub common_prefix: Vec<u8>,
 }
 
 /// Selects a page of [`Changes`].
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ChangeFilter {
-    pub(crate) after: u64,
-    pub(crate) before: u64,
-    pub(crate) limit: usize,
+pub struct ChangeFilter {
+    pub after: u64,
+    pub before: u64,
+    pub limit: usize,
     /// Skips the revisions that delete no requested key.
-    pub(crate) only_deletes: bool,
+    pub only_deletes: bool,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Changes {
+pub struct Changes {
     /// Newest first.
-    pub(crate) revisions: Vec<Revision>,
+    pub revisions: Vec<Revision>,
     /// The `before` value for the next page.
-    pub(crate) next: Option<u64>,
+    pub next: Option<u64>,
 }
 
 impl Keys {
     /// Lists the entries under `prefix`, starting at the key `from`. `ranges` must lie within the prefix.
-    pub(in crate::store) fn list_level(
+    pub(crate) fn list_level(
         &self,
         prefix: &[u8],
         ranges: &[KeyRange<'_>],
@@ -113,7 +113,7 @@ impl Keys {
     }
 
     /// Lists a key's versions between the revisions `after` and `before`. The oldest version may predate the history.
-    pub(in crate::store) fn versions_of(&self, key: &[u8], filter: ChangeFilter) -> Changes {
+    pub(crate) fn versions_of(&self, key: &[u8], filter: ChangeFilter) -> Changes {
         let ChangeFilter { after, before, limit, only_deletes } = filter;
         let Some(newest) = self.get(key).or_else(|| self.tombstones.get(key)) else {
             return Changes::default();
@@ -149,7 +149,7 @@ impl Keys {
     }
 
     /// Lists the revisions between `after` and `before` that changed a key in `ranges`.
-    pub(in crate::store) fn recent_changes(&self, ranges: &[KeyRange<'_>], filter: ChangeFilter) -> Changes {
+    pub(crate) fn recent_changes(&self, ranges: &[KeyRange<'_>], filter: ChangeFilter) -> Changes {
         let ChangeFilter { after, before, limit, only_deletes } = filter;
         let first = self.oldest_watchable().max(after.saturating_add(1));
         let last = self.last_change_bound(ranges).min(before.saturating_sub(1));
@@ -178,7 +178,7 @@ impl Keys {
     }
 
     /// Whether every key in `range` that `revision` changed had a lease that has ended, as after an expiry.
-    pub(in crate::store) fn changed_only_expired_keys(&self, revision: u64, range: KeyRange<'_>) -> bool {
+    pub(crate) fn changed_only_expired_keys(&self, revision: u64, range: KeyRange<'_>) -> bool {
         let mut changes = self.changes.changes_in_range(revision, range);
         let has_expired = |change: &Change| {
             let lease = self.get_at(change.new.key(), revision - 1).map_or(0, |old| old.meta().lease);
@@ -228,7 +228,7 @@ fn key_and_value(version: &Version) -> (Vec<u8>, Option<Bytes>) {
 }
 
 /// Clips `ranges` to `part`.
-pub(in crate::store) fn intersections<'a>(
+pub(crate) fn intersections<'a>(
     ranges: &'a [KeyRange<'a>],
     part: KeyRange<'a>,
 ) -> impl Iterator<Item = KeyRange<'a>> {

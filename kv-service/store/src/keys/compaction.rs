@@ -19,33 +19,33 @@ const MAX_SCANNED_KEYS: usize = 1000;
 
 /// How far back clients can read and watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::store) struct Horizon {
+pub(crate) struct Horizon {
     /// The oldest revision that can be read.
-    pub(in crate::store) oldest: u64,
+    pub(crate) oldest: u64,
     /// Watches that start at or before this revision are always rejected.
-    pub(in crate::store) unwatchable_through: u64,
+    pub(crate) unwatchable_through: u64,
 }
 
 impl Horizon {
     /// The horizon after a compaction in cluster version 1, which also discards the changes made at `oldest`.
-    pub(in crate::store) const fn for_version_1(oldest: u64) -> Self {
+    pub(crate) const fn for_version_1(oldest: u64) -> Self {
         Self { oldest, unwatchable_through: if oldest > super::FIRST_REVISION { oldest } else { 0 } }
     }
 }
 
 impl Keys {
     /// The oldest revision that can be read.
-    pub(in crate::store) const fn oldest_revision(&self) -> u64 {
+    pub(crate) const fn oldest_revision(&self) -> u64 {
         self.horizon.oldest
     }
 
     /// The history contains the changes after this revision.
-    pub(in crate::store) const fn history_start(&self) -> u64 {
+    pub(crate) const fn history_start(&self) -> u64 {
         self.changes.oldest()
     }
 
     /// The estimated memory of the changes that a compaction has kept for watches from its revision, in bytes.
-    pub(in crate::store) fn oldest_revision_bytes(&self) -> u64 {
+    pub(crate) fn oldest_revision_bytes(&self) -> u64 {
         self.history_bytes() - self.changes.bytes_after(self.oldest_revision())
     }
 
@@ -53,7 +53,7 @@ impl Keys {
     ///
     /// Invariant (compacted values are not saved): the changes of the oldest revision are kept for watches, but the versions
     /// that they replaced can no longer be read. Those are saved without their values.
-    pub(in crate::store) fn saved_base<'a>(&self, change: &'a Change) -> Option<Cow<'a, Version>> {
+    pub(crate) fn saved_base<'a>(&self, change: &'a Change) -> Option<Cow<'a, Version>> {
         let old = change.old_since(self.history_start()).filter(|_| !change.is_repeated)?;
         Some(match change.new.revision() > self.oldest_revision() {
             true => Cow::Borrowed(old),
@@ -62,24 +62,24 @@ impl Keys {
     }
 
     /// The version that `change` replaced, unless a snapshot has dropped its value.
-    pub(in crate::store) fn previous<'a>(&self, change: &'a Change) -> Option<&'a Version> {
+    pub(crate) fn previous<'a>(&self, change: &'a Change) -> Option<&'a Version> {
         change.old.as_ref().filter(|_| change.new.revision() > self.oldest_when_loaded)
     }
 
     /// Returns a copy that has the history, but no keys and no leases.
-    pub(in crate::store) fn clone_history(&self) -> Self {
+    pub(crate) fn clone_history(&self) -> Self {
         let (live, leases) = (Tree::default(), super::Leases::default());
         Self { tombstones: live.clone(), live, changes: self.changes.clone(), leases, ..*self }
     }
 
     /// The oldest revision from which every watch can start.
-    pub(in crate::store) const fn oldest_watchable(&self) -> u64 {
+    pub(crate) const fn oldest_watchable(&self) -> u64 {
         let Horizon { oldest, unwatchable_through } = self.horizon;
         if unwatchable_through < oldest { oldest } else { oldest + 1 }
     }
 
     /// Whether the history contains every change to `range` at or after `revision`.
-    pub(in crate::store) fn has_changes_from(&self, revision: u64, range: KeyRange<'_>) -> bool {
+    pub(crate) fn has_changes_from(&self, revision: u64, range: KeyRange<'_>) -> bool {
         let is_older = |version: &Version| version.revision() < revision;
         revision >= self.oldest_watchable()
             || (revision > self.horizon.unwatchable_through
@@ -88,14 +88,14 @@ impl Keys {
     }
 
     /// Makes `revision` the oldest readable revision, and removes its changes too.
-    pub(in crate::store) const fn compact_through(&mut self, revision: u64) {
+    pub(crate) const fn compact_through(&mut self, revision: u64) {
         self.changes.compact(revision);
         self.horizon = Horizon::for_version_1(revision);
     }
 
     /// Makes `revision` the oldest readable revision, and keeps its changes. Refuses all watches from earlier
     /// revisions, as etcd does.
-    pub(in crate::store) const fn compact_before(&mut self, revision: u64) {
+    pub(crate) const fn compact_before(&mut self, revision: u64) {
         self.changes.compact(revision - 1);
         self.horizon = Horizon { oldest: revision, unwatchable_through: revision - 1 };
     }
@@ -104,7 +104,7 @@ impl Keys {
     ///
     /// To clear the whole history, pass the current revision plus 1. The store then advances to that revision without
     /// changing any key.
-    pub(in crate::store) fn trim_before(&mut self, revision: u64) {
+    pub(crate) fn trim_before(&mut self, revision: u64) {
         let unwatchable_through =
             self.horizon.unwatchable_through.max(self.changes.last_deletion(revision - 1));
         let is_next = revision > self.revision();
@@ -116,7 +116,7 @@ impl Keys {
     }
 
     /// Discards the whole history and advances to revision `horizon.oldest`, which must be above the current revision.
-    pub(in crate::store) fn skip_to(&mut self, horizon: Horizon) {
+    pub(crate) fn skip_to(&mut self, horizon: Horizon) {
         self.tombstones = Tree::default();
         self.changes = History::new(horizon.oldest);
         self.horizon = horizon;

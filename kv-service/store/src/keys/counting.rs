@@ -87,13 +87,7 @@ impl CountCache {
 impl Keys {
     /// Counts the keys that [`range`](Self::range) would return, or returns `None` if that takes `max` steps or more.
     /// Counting is O(log n) at the newest revision.
-    pub(in crate::store) fn count(
-        &self,
-        range: KeyRange<'_>,
-        after: &[u8],
-        revision: u64,
-        max: usize,
-    ) -> Option<u64> {
+    pub(crate) fn count(&self, range: KeyRange<'_>, after: &[u8], revision: u64, max: usize) -> Option<u64> {
         if revision == 0 {
             return Some(self.live.count(bounds(range, after)) as u64);
         }

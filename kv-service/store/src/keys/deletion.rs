@@ -18,7 +18,7 @@ const MIN_UNLINKED_KEYS: usize = 1 << 14;
 
 impl Keys {
     /// Deletes the keys in a range and returns how many there were.
-    pub(in crate::store) fn delete_range(&mut self, draft: &mut Draft, range: KeyRange<'_>) -> usize {
+    pub(crate) fn delete_range(&mut self, draft: &mut Draft, range: KeyRange<'_>) -> usize {
         let bounds = bounds(range, &[]);
         let count = self.live.count(bounds);
         if count < MIN_BULK_KEYS {
@@ -37,7 +37,7 @@ impl Keys {
     }
 
     /// Removes leases and deletes their keys at one revision. Leases that do not exist are ignored.
-    pub(in crate::store) fn revoke_leases(&mut self, leases: &[u64]) {
+    pub(crate) fn revoke_leases(&mut self, leases: &[u64]) {
         let mut draft = self.draft();
         for &lease in leases {
             if self.leases.remove(lease) {
@@ -96,7 +96,7 @@ fn groups<T>(mut items: impl Iterator<Item = T>) -> impl Iterator<Item = Vec<T>>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::keys::Lease;
+    use crate::keys::Lease;
 
     /// Returns a key space in which runs of consecutive keys alternate between two leases. A few keys have no lease,
     /// and a few are deleted.

@@ -37,7 +37,7 @@ const MAX_LINKED_GAP: u64 = 1 << 16;
 ///
 /// Invariant (ends): `ends` has an item for every readable revision.
 #[derive(Clone, Debug)]
-pub(in crate::store) struct History {
+pub(crate) struct History {
     changes: Queue<Option<Change>>,
     ends: Queue<RevisionEnd>,
     /// The oldest revision that can be read.
@@ -61,11 +61,11 @@ struct RevisionEnd {
 
 /// The change of one key.
 #[derive(Clone, Debug)]
-pub(in crate::store) struct Change {
+pub(crate) struct Change {
     /// The version of the key after the change. It is a tombstone if the change deleted the key.
-    pub(in crate::store) new: Version,
+    pub(crate) new: Version,
     /// The version of the key before the revision, or `None` if the key did not exist.
-    pub(in crate::store) old: Option<Version>,
+    pub(crate) old: Option<Version>,
     /// The revision of the key's previous change, or 0 if there is none.
     previous: u64,
     /// The position of an earlier change of the key, or [`NO_POSITION`]. A search uses it to skip changes.
@@ -77,22 +77,22 @@ pub(in crate::store) struct Change {
     /// key order, its position plus this offset is the position of the n-th change in execution order.
     order_offset: i32,
     /// Whether the same revision has an earlier change of the key.
-    pub(in crate::store) is_repeated: bool,
+    pub(crate) is_repeated: bool,
     /// Whether the same revision has a later change of the key.
     is_superseded: bool,
 }
 
 /// The changes of a new revision that is not part of the history yet.
 #[derive(Debug, Default)]
-pub(in crate::store) struct Draft {
-    pub(in crate::store) revision: u64,
+pub(crate) struct Draft {
+    pub(crate) revision: u64,
     changes: SmallVec<Change, 1>,
     /// The position of the first change added by [`History::append_deletions`].
     first_appended: Option<u64>,
     /// Whether the appended changes are out of key order.
     is_unsorted: bool,
     /// Whether to record the execution order of the changes.
-    pub(in crate::store) keeps_order: bool,
+    pub(crate) keeps_order: bool,
 }
 
 impl History {
@@ -420,7 +420,7 @@ impl Change {
 
     /// Returns the replaced version if it was already current at `revision`. Avoids dereferencing the version, which
     /// could miss the CPU cache.
-    pub(in crate::store) fn old_since(&self, revision: u64) -> Option<&Version> {
+    pub(crate) fn old_since(&self, revision: u64) -> Option<&Version> {
         self.old.as_ref().filter(|_| self.previous <= revision)
     }
 
@@ -444,7 +444,7 @@ impl Change {
 impl Draft {
     /// Creates the draft for the revision after `last`. The caller must commit `last` before this
     /// draft.
-    pub(in crate::store) fn after(last: &Self) -> Self {
+    pub(crate) fn after(last: &Self) -> Self {
         Self { revision: last.revision + 1, keeps_order: last.keeps_order, ..Self::default() }
     }
 
@@ -455,11 +455,11 @@ impl Draft {
         self.changes.last()?.old.as_ref()
     }
 
-    pub(in crate::store) fn last_key(&self) -> Option<&[u8]> {
+    pub(crate) fn last_key(&self) -> Option<&[u8]> {
         self.changes.last().map(|change| change.new.key())
     }
 
-    pub(in crate::store) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.changes.is_empty() && self.first_appended.is_none()
     }
 }
@@ -467,7 +467,7 @@ impl Draft {
 #[cfg(test)]
 mod tests {
     use super::{MAX_LINKED_GAP, NO_POSITION};
-    use crate::store::keys::Keys;
+    use crate::keys::Keys;
 
     fn put(keys: &mut Keys, key: u8) {
         let mut draft = keys.draft();

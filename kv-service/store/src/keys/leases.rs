@@ -12,8 +12,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::queue::Queue;
 use super::tree::{Bounds, Keyed, Tree};
-use crate::store::hash::HashSum;
-use crate::store::record;
+use crate::hash::HashSum;
+use crate::record;
 
 const JOURNAL_LENGTH: u64 = 1 << 17;
 
@@ -30,11 +30,11 @@ pub struct Lease {
     /// The leader records a deadline when half of the TTL has passed without a renewal.
     pub deadline: u64,
     /// The `granter_id` of the user who granted the lease, or 0 if that is unknown.
-    pub(crate) granter: u64,
+    pub granter: u64,
 }
 
 /// Identifies a user by name, because the user id changes with the password. Part of the snapshot format.
-pub(in crate::store) fn granter_id(name: &str) -> u64 {
+pub(crate) fn granter_id(name: &str) -> u64 {
     xxh3_64(name.as_bytes()).max(1)
 }
 
@@ -57,7 +57,7 @@ impl LeaseList {
 ///
 /// Invariant (keys): `keys` holds a (lease, key) entry for every live key that is attached to a lease.
 #[derive(Clone, Debug, Default)]
-pub(in crate::store) struct Leases {
+pub(crate) struct Leases {
     by_id: OrdMap<u64, Lease>,
     keys: Tree<LeaseKey>,
     /// The number of leases of each granter that has any.
@@ -94,7 +94,7 @@ fn with_lease_bounds<R>(lease: u64, from: &[u8], use_bounds: impl FnOnce(Bounds<
 
 impl Leases {
     /// Adds a lease. Returns `None` if a lease with this id exists.
-    pub(in crate::store) fn add(&mut self, lease: Lease) -> Option<()> {
+    pub(crate) fn add(&mut self, lease: Lease) -> Option<()> {
         if self.contains(lease.id) {
             return None;
         }
@@ -108,7 +108,7 @@ impl Leases {
     }
 
     /// Sets the deadline of lease `id`, provided that it was granted at log index `granted`.
-    pub(in crate::store) fn set_deadline(&mut self, id: u64, granted: u64, deadline: u64) {
+    pub(crate) fn set_deadline(&mut self, id: u64, granted: u64, deadline: u64) {
         let Some(lease) = self.by_id.get_mut(&id).filter(|lease| lease.granted == granted) else { return };
         self.sum.remove(&record::lease(*lease));
         lease.deadline = deadline;
@@ -124,17 +124,17 @@ impl Leases {
     }
 
     /// The number of lease changes since the store was created or restored.
-    pub(in crate::store) const fn change_count(&self) -> u64 {
+    pub(crate) const fn change_count(&self) -> u64 {
         self.journal.end()
     }
 
     /// Returns the lease id in journal entry `number`, or `None` if that entry is not in the journal.
-    pub(in crate::store) fn journal_entry(&self, number: u64) -> Option<u64> {
+    pub(crate) fn journal_entry(&self, number: u64) -> Option<u64> {
         self.journal.get(number).copied()
     }
 
     /// Removes a lease, but not its keys. Returns whether the lease existed.
-    pub(in crate::store) fn remove(&mut self, lease: u64) -> bool {
+    pub(crate) fn remove(&mut self, lease: u64) -> bool {
         let lease = self.by_id.remove(&lease);
         if let Some(lease) = lease {
             self.sum.remove(&record::lease(lease));
@@ -148,55 +148,55 @@ impl Leases {
         lease.is_some()
     }
 
-    pub(in crate::store) fn granted_by(&self, granter: u64) -> u64 {
+    pub(crate) fn granted_by(&self, granter: u64) -> u64 {
         self.by_granter.get(&granter).copied().unwrap_or(0)
     }
 
-    pub(in crate::store) fn has_granters(&self) -> bool {
+    pub(crate) fn has_granters(&self) -> bool {
         !self.by_granter.is_empty()
     }
 
-    pub(in crate::store) fn contains(&self, lease: u64) -> bool {
+    pub(crate) fn contains(&self, lease: u64) -> bool {
         self.by_id.contains_key(&lease)
     }
 
-    pub(in crate::store) fn get(&self, lease: u64) -> Option<Lease> {
+    pub(crate) fn get(&self, lease: u64) -> Option<Lease> {
         self.by_id.get(&lease).copied()
     }
 
     /// All leases, in ascending order of their ids.
-    pub(in crate::store) fn iter(&self) -> impl Iterator<Item = Lease> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Lease> {
         self.by_id.values().copied()
     }
 
     /// The leases whose ids are at least `from`, in ascending order.
-    pub(in crate::store) fn iter_from(&self, from: u64) -> impl Iterator<Item = Lease> {
+    pub(crate) fn iter_from(&self, from: u64) -> impl Iterator<Item = Lease> {
         self.by_id.range(from..).map(|(_, lease)| *lease)
     }
 
-    pub(in crate::store) fn max_id(&self) -> Option<u64> {
+    pub(crate) fn max_id(&self) -> Option<u64> {
         self.by_id.get_max().map(|(lease, _)| *lease)
     }
 
-    pub(in crate::store) fn len(&self) -> u64 {
+    pub(crate) fn len(&self) -> u64 {
         self.by_id.len() as u64
     }
 
-    pub(in crate::store) fn list(&self) -> LeaseList {
+    pub(crate) fn list(&self) -> LeaseList {
         LeaseList(self.by_id.clone())
     }
 
-    pub(in crate::store) const fn sum(&self) -> HashSum {
+    pub(crate) const fn sum(&self) -> HashSum {
         self.sum
     }
 
     /// Returns the keys of a lease in ascending order.
-    pub(in crate::store) fn keys_of(&self, lease: u64) -> impl Iterator<Item = &[u8]> {
+    pub(crate) fn keys_of(&self, lease: u64) -> impl Iterator<Item = &[u8]> {
         self.keys_from(lease, &[])
     }
 
     /// Returns a lease's keys in ascending order, starting at `from`.
-    pub(in crate::store) fn keys_from<'a>(
+    pub(crate) fn keys_from<'a>(
         &'a self,
         lease: u64,
         from: &[u8],
@@ -205,7 +205,7 @@ impl Leases {
     }
 
     /// Returns the number of keys of a lease, in O(log n).
-    pub(in crate::store) fn key_count(&self, lease: u64) -> usize {
+    pub(crate) fn key_count(&self, lease: u64) -> usize {
         with_lease_bounds(lease, &[], |bounds| self.keys.count(bounds))
     }
 

@@ -14,7 +14,7 @@ const HASH_BYTES: usize = size_of::<u128>();
 
 /// What to keep in memory while loading. The whole input is always read and verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Keep {
+pub enum Keep {
     Everything,
     /// The store as it would be after a compaction at its newest revision.
     NewestRevision,
@@ -23,23 +23,23 @@ pub(crate) enum Keep {
 }
 
 /// The state of a load in progress.
-pub(in crate::store) struct Loading {
-    pub(in crate::store) keep: Keep,
+pub(crate) struct Loading {
+    pub(crate) keep: Keep,
     digest: Digest,
     /// The last revision included in `history_bytes` and `below_peak`.
     counted_through: u64,
     history_bytes: u64,
     /// How far the size of the live data is below its peak so far.
-    pub(in crate::store) below_peak: u64,
+    pub(crate) below_peak: u64,
 }
 
 impl Loading {
-    pub(in crate::store) const fn new(keep: Keep) -> Self {
+    pub(crate) const fn new(keep: Keep) -> Self {
         Self { keep, digest: [0; _], counted_through: 0, history_bytes: 0, below_peak: 0 }
     }
 
     /// Returns `pair` as it should be stored. In [`Keep::Summary`] mode, a digest replaces its value.
-    pub(in crate::store) fn reduce<'a>(&'a mut self, pair: KeyValue<'a>) -> KeyValue<'a> {
+    pub(crate) fn reduce<'a>(&'a mut self, pair: KeyValue<'a>) -> KeyValue<'a> {
         if self.keep != Keep::Summary {
             return pair;
         }
@@ -67,7 +67,7 @@ impl Loading {
     /// Adds the newest revision to the size statistics and frees the older history, unless everything is to be kept.
     /// Must be called after each [`Keys::commit`]. The store's compaction revision stays unchanged, because it is part
     /// of the state hash.
-    pub(in crate::store) fn after_commit(&mut self, keys: &mut Keys) {
+    pub(crate) fn after_commit(&mut self, keys: &mut Keys) {
         let revision = keys.revision();
         if self.keep == Keep::Everything || revision <= self.counted_through.max(keys.history_start()) {
             return;
@@ -86,7 +86,7 @@ impl Loading {
 
     /// Makes the hash and size in `keys` reflect the original values instead of their digests. Returns the size of the
     /// history in bytes, including the discarded changes.
-    pub(in crate::store) fn finish(&self, keys: &mut Keys) -> u64 {
+    pub(crate) fn finish(&self, keys: &mut Keys) -> u64 {
         if self.keep == Keep::Summary {
             let mut sum = HashSum::default();
             let mut bytes = 0;

@@ -16,7 +16,7 @@ use kv_client::command::KeyValue;
 use super::{Keys, Version};
 
 /// The maximum number of keys per prefetch, chosen so that their data fits in the L1 cache.
-pub(in crate::store) const PREFETCH_BATCH: usize = 32;
+pub(crate) const PREFETCH_BATCH: usize = 32;
 
 const CACHE_LINE_BYTES: usize = 64;
 
@@ -29,7 +29,7 @@ pub(super) fn load(numbers: impl Iterator<Item = u64>) {
 }
 
 /// Passes the items to `visit` in groups of at most [`PREFETCH_BATCH`]. Stops at the first error.
-pub(in crate::store) fn in_groups<T, E>(
+pub(crate) fn in_groups<T, E>(
     items: impl Iterator<Item = T>,
     mut visit: impl FnMut(&[T]) -> Result<(), E>,
 ) -> Result<(), E> {
@@ -46,17 +46,17 @@ pub(in crate::store) fn in_groups<T, E>(
 }
 
 /// Loads the metadata of the versions.
-pub(in crate::store) fn metadata<'a>(versions: impl Iterator<Item = &'a Version>) {
+pub(crate) fn metadata<'a>(versions: impl Iterator<Item = &'a Version>) {
     load(versions.map(Version::revision));
 }
 
 /// Loads the values of the versions. Call [`metadata`] first, because the metadata locates each value.
-pub(in crate::store) fn values<'a>(versions: impl Iterator<Item = &'a Version>) {
+pub(crate) fn values<'a>(versions: impl Iterator<Item = &'a Version>) {
     first_lines(versions.map(Version::value));
 }
 
 /// Like [`values`], for records that borrow from versions.
-pub(crate) fn prefetch_values(pairs: &[KeyValue<'_>]) {
+pub fn prefetch_values(pairs: &[KeyValue<'_>]) {
     first_lines(pairs.iter().map(|pair| pair.value));
 }
 
@@ -74,7 +74,7 @@ fn first_lines<'a>(slices: impl Iterator<Item = &'a [u8]>) {
 
 impl Keys {
     /// Loads the data that puts of these keys will read. `keys` has at most [`PREFETCH_BATCH`] items.
-    pub(in crate::store) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+    pub(crate) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         let versions = self.live.prefetch(&keys.collect::<ArrayVec<_, PREFETCH_BATCH>>());
         metadata(versions.iter().copied());
         hash_inputs(versions.iter().copied());

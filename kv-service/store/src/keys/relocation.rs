@@ -47,25 +47,25 @@ impl Page {
 
 /// The versions still to be moved. The plan holds references to them, so they cannot be freed yet.
 #[derive(Debug, Default)]
-pub(crate) struct Relocation {
+pub struct Relocation {
     /// Each version, with the history position of the change that replaced it, or `NO_POSITION`. Versions are popped
     /// from the end, so those in the sparsest page come last.
     versions: Vec<(Version, u64)>,
     /// The pages that versions have been moved into.
     filled: HashSet<Page>,
     /// Total free space in the sparse pages.
-    pub(crate) gap_bytes: u64,
+    pub gap_bytes: u64,
 }
 
 impl Relocation {
-    pub(crate) const fn is_done(&self) -> bool {
+    pub const fn is_done(&self) -> bool {
         self.versions.is_empty()
     }
 }
 
 impl Keys {
     /// Builds a relocation plan. This scans all versions twice, so run it on a separate thread.
-    pub(in crate::store) fn plan_relocation(&self) -> Relocation {
+    pub(crate) fn plan_relocation(&self) -> Relocation {
         let mut used = HashMap::<Page, (usize, usize)>::default();
         for (page, block) in self.versions().filter_map(|(version, _)| Page::containing(version)) {
             let (bytes, largest) = used.entry(page).or_default();
@@ -103,7 +103,7 @@ impl Keys {
     }
 
     /// Moves the plan's next batch of versions and returns the number of bytes moved.
-    pub(in crate::store) fn relocate(&mut self, plan: &mut Relocation) -> u64 {
+    pub(crate) fn relocate(&mut self, plan: &mut Relocation) -> u64 {
         let mut bytes = 0;
         for _ in 0..VERSIONS_PER_STEP {
             let Some((old, replaced_at)) = plan.versions.pop_if(|_| bytes < BYTES_PER_STEP) else { break };

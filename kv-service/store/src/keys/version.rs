@@ -27,7 +27,7 @@ const HAS_DIGEST: u8 = 1 << 7;
 ///
 /// Invariant (free digest): a digest only uses bytes that the allocator's size class would waste, so it never costs memory.
 #[derive(Clone, Debug)]
-pub(in crate::store) struct Version(ThinArc<Header, u8>);
+pub(crate) struct Version(ThinArc<Header, u8>);
 
 #[derive(Clone, Copy, Debug)]
 struct Header {
@@ -42,7 +42,7 @@ struct Header {
 }
 
 impl Version {
-    pub(in crate::store) fn new(KeyValue { meta, key, value }: KeyValue<'_>) -> Self {
+    pub(crate) fn new(KeyValue { meta, key, value }: KeyValue<'_>) -> Self {
         let KeyMeta { create_revision, mod_revision, version, lease } = meta;
         let [mut version @ .., _, _] = version.to_le_bytes();
         version[5] &= !HAS_DIGEST;
@@ -61,7 +61,7 @@ impl Version {
     }
 
     /// Whether this metadata is valid for a key that exists.
-    pub(in crate::store) const fn is_valid_meta(meta: KeyMeta) -> bool {
+    pub(crate) const fn is_valid_meta(meta: KeyMeta) -> bool {
         meta.create_revision > 0 && meta.version < 1 << 47
     }
 
@@ -72,7 +72,7 @@ impl Version {
         Self(ThinArc::from_header_and_slice(header, key))
     }
 
-    pub(in crate::store) fn is_tombstone(&self) -> bool {
+    pub(crate) fn is_tombstone(&self) -> bool {
         self.header().create_revision == 0
     }
 
@@ -80,22 +80,22 @@ impl Version {
         &self.0.header.header
     }
 
-    pub(in crate::store) fn meta(&self) -> KeyMeta {
+    pub(crate) fn meta(&self) -> KeyMeta {
         let Header { create_revision, mod_revision, lease, version: [a, b, c, d, e, f], .. } = *self.header();
         let version = u64::from_le_bytes([a, b, c, d, e, f & !HAS_DIGEST, 0, 0]);
         KeyMeta { create_revision, mod_revision, version, lease }
     }
 
     /// The revision that created this version.
-    pub(in crate::store) fn revision(&self) -> u64 {
+    pub(crate) fn revision(&self) -> u64 {
         self.header().mod_revision
     }
 
-    pub(in crate::store) fn key(&self) -> &[u8] {
+    pub(crate) fn key(&self) -> &[u8] {
         &self.0.slice[..self.header().key_bytes.into()]
     }
 
-    pub(in crate::store) fn value(&self) -> &[u8] {
+    pub(crate) fn value(&self) -> &[u8] {
         &self.key_and_value()[self.header().key_bytes.into()..]
     }
 
@@ -131,7 +131,7 @@ impl Version {
     }
 
     /// Returns the value without copying it. The returned bytes share the memory of this version.
-    pub(in crate::store) fn shared_value(&self) -> Bytes {
+    pub(crate) fn shared_value(&self) -> Bytes {
         struct Value(Version);
         impl AsRef<[u8]> for Value {
             fn as_ref(&self) -> &[u8] {
@@ -141,7 +141,7 @@ impl Version {
         Bytes::from_owner(Value(self.clone()))
     }
 
-    pub(in crate::store) fn pair(&self) -> KeyValue<'_> {
+    pub(crate) fn pair(&self) -> KeyValue<'_> {
         KeyValue { meta: self.meta(), key: self.key(), value: self.value() }
     }
 
@@ -164,7 +164,7 @@ impl Version {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::keys::{Keys, Lease};
+    use crate::keys::{Keys, Lease};
 
     const META: KeyMeta = KeyMeta { create_revision: 2, mod_revision: 3, version: (1 << 47) - 1, lease: 4 };
 

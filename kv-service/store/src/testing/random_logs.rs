@@ -3,8 +3,8 @@
 use std::sync::LazyLock;
 
 use kv_client::command::{
-    Comparison, Deadline, Delete, KeyRange, Keys, Order, Put, Query, RangeQuery, Relation, RevisionBounds,
-    SortBy, Target,
+    CommandError, Comparison, Deadline, Delete, KeyRange, Keys, Order, Put, Query, RangeQuery, Relation,
+    RevisionBounds, SortBy, Target,
 };
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseError;
@@ -26,7 +26,7 @@ pub(crate) struct Step {
 const VALUES: [&[u8]; 7] = [b"", b"0", b"-17", b"9223372036854775807", b"text", b"+5", &[b'v'; 300]];
 
 /// Short and long keys that share prefixes.
-static KEYS: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
+pub(crate) static KEYS: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
     let padding = |number: u8| vec![b'-'; if number.is_multiple_of(3) { 29 } else { 0 }];
     (0..12).map(|number| [&b"k"[..], &padding(number), number.to_string().as_bytes()].concat()).collect()
 });

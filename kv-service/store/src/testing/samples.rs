@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::random_logs::{entries, logs};
 use super::*;
-use crate::store::{Alarm, AlarmCommand, AlarmKind};
+use crate::{Alarm, AlarmCommand, AlarmKind};
 
 /// An entry that the leader itself proposes.
 fn leader_entry(encode: impl FnOnce(&mut Vec<u8>)) -> Entry {
@@ -61,7 +61,7 @@ fn rare_entries(kind: u8, revision: u64) -> Vec<Entry> {
     }
 }
 
-pub(crate) fn stores() -> impl Strategy<Value = Store> {
+pub fn stores() -> impl Strategy<Value = Store> {
     (1_u32..=4, logs(), prop::collection::vec(0_u8..6, 0..5)).prop_map(|(version, log, rare)| {
         let mut store = Store::new();
         store.state.cluster_version = version;

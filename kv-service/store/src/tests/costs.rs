@@ -5,7 +5,7 @@ use kv_client::command::{Deadline, KeyValues, Order, Put, Query, RangeQuery, Sor
 use raft_core::state_machine::LONG_COST;
 
 use super::*;
-use crate::store::{MAX_SESSIONS, Sorted};
+use crate::{MAX_SESSIONS, Sorted};
 
 fn store_with_keys(count: u16, value: impl Fn(u16) -> Vec<u8>) -> Store {
     let mut store = Store::new();

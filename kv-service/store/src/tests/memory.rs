@@ -10,7 +10,7 @@ use raft_core::block::{Block, BlockBuilder, EntryKind};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::Term;
 
-use crate::store::{Activity, Applied, AwaitedResult, Store, encode_header};
+use crate::{Activity, Applied, AwaitedResult, Store, encode_header};
 
 fn block(store: &Store, tag: Option<SessionTag>, command: &Command<'_>) -> Block {
     let mut body = Vec::new();

@@ -1,20 +1,15 @@
 use std::collections::BTreeMap;
-use std::sync::LazyLock;
 
-use kv_client::command::{
-    CommandError, Comparison, Deadline, Delete, KeyRange, KeyValues, Keys, Operation, Order, Put, Query,
-    RangeQuery, Relation, RevisionBounds, SortBy, Target, Transaction,
-};
+use kv_client::command::{KeyValues, Operation, Query, RangeQuery};
 use kv_client::layout::Reader;
 use kv_client::model::{self, Model};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
-use proptest::test_runner::TestCaseError;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128, xxh3_128_with_seed};
 
 use super::*;
-use crate::store::Lease;
-use crate::store::testing::random_logs::*;
+use crate::Lease;
+use crate::testing::random_logs::*;
 
 #[test]
 fn the_generator_creates_each_kind_of_operation() {

@@ -4,7 +4,7 @@ use std::io;
 use kv_client::command::{Delete, Keys};
 
 use super::*;
-use crate::store::RestoreError;
+use crate::RestoreError;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()

@@ -9,7 +9,7 @@ use kv_client::protocol::WatchQuery;
 use raft_core::block::EntryKind;
 
 use super::{Entry, apply, apply_entry, put, restored, single_op, snapshot, store_of_version_2};
-use crate::store::{Applied, Store, encode_header};
+use crate::{Applied, Store, encode_header};
 
 fn apply_as(store: &mut Store, user: UserId, wants_whole_results: bool, command: &Command<'_>) -> Applied {
     let mut payload =

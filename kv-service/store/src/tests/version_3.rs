@@ -13,13 +13,13 @@ use raft_core::rng::Rng;
 use raft_core::types::LogIndex;
 
 use super::{Entry, apply, apply_entry, restored, snapshot, store_of_version_2};
-use crate::store::{Alarm, AlarmCommand, AlarmKind, Builder, Store};
+use crate::{Alarm, AlarmCommand, AlarmKind, Builder, Store};
 
 /// The revision and the key of a change, and whether it is a deletion.
 type Event = (u64, Vec<u8>, bool);
 
 fn store_of_version_3() -> Store {
-    Builder::new(0, crate::store::Keep::Everything).finish(LogIndex(0)).store
+    Builder::new(0, crate::Keep::Everything).finish(LogIndex(0)).store
 }
 
 fn apply_encoded(store: &mut Store, encode: impl FnOnce(&mut Vec<u8>)) -> Outcome {
@@ -173,13 +173,13 @@ fn the_builder_keeps_changes_at_the_compacted_revision() {
         key,
         value: b"",
     };
-    let mut builder = Builder::new(9, crate::store::Keep::Everything);
+    let mut builder = Builder::new(9, crate::Keep::Everything);
     builder.put(pair(b"old", 4)).unwrap();
     builder.delete(9, b"z").unwrap();
     builder.put(pair(b"a", 9)).unwrap();
     assert!(builder.delete(10, b"missing").is_err() && builder.put(pair(b"a", 11)).is_err());
     let store = builder.finish(LogIndex(1)).store;
     assert_eq!(events(&store, 9), [(9, b"z".to_vec(), true), (9, b"a".to_vec(), false)]);
-    let empty = Builder::new(9, crate::store::Keep::Everything).finish(LogIndex(1)).store;
+    let empty = Builder::new(9, crate::Keep::Everything).finish(LogIndex(1)).store;
     assert_eq!((store.stats().keys, empty.stats().revision, events(&empty, 9)), (2, 9, Vec::new()));
 }

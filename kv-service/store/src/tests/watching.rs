@@ -3,7 +3,7 @@ use kv_client::protocol::WatchQuery;
 use raft_core::rng::Rng;
 
 use super::*;
-use crate::store::{Feed, Position};
+use crate::{Feed, Position};
 
 /// Reads to the end of the history. Returns the records, and the number of reads.
 fn etcd_events(feed: &Feed, query: &WatchQuery) -> (Vec<u8>, usize) {

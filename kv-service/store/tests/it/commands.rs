@@ -272,12 +272,12 @@ fn the_largest_size_drop_is_measured_from_the_history() {
         run(Operation::delete(b"a"));
         run(Operation::delete(b"b"));
     }
-    assert_eq!(store.largest_size_drop(), 1500 + 2 * crate::store::KEY_OVERHEAD_BYTES);
+    assert_eq!(store.largest_size_drop(), 1500 + 2 * kv_service_store::KEY_OVERHEAD_BYTES);
 }
 
 #[test]
 fn a_wall_clock_timestamp_can_follow_the_envelope() {
-    let mut payload = crate::store::encode_header(&Envelope::default(), true, Some(0x0102)).to_vec();
+    let mut payload = kv_service_store::encode_header(&Envelope::default(), true, Some(0x0102)).to_vec();
     assert_eq!((payload[1], &payload[ENVELOPE_BYTES..]), (3, &[2, 1, 0, 0, 0, 0, 0, 0][..]));
     Command::Transaction(Transaction::of(Operation::put(b"k", b"v"))).encode(&mut payload).unwrap();
     let mut store = Store::new();
@@ -291,13 +291,13 @@ fn a_wall_clock_timestamp_can_follow_the_envelope() {
 #[test]
 fn a_proposal_tag_takes_the_place_of_the_session_and_does_not_affect_the_state() {
     let envelope = Envelope { cluster_time_micros: 5, ..Envelope::default() };
-    let mut plain = crate::store::encode_header(&envelope, true, Some(0x0102)).to_vec();
+    let mut plain = kv_service_store::encode_header(&envelope, true, Some(0x0102)).to_vec();
     Command::Transaction(Transaction::of(Operation::put(b"k", &[9; 16]))).encode(&mut plain).unwrap();
     let mut tagged = plain.clone();
-    crate::store::set_tag(&mut tagged, [9; 16]);
+    kv_service_store::set_tag(&mut tagged, [9; 16]);
     assert_eq!(tagged, [&[1, 7][..], &[9; 16], &plain[18..]].concat());
-    assert_eq!(crate::store::tag_of(&tagged), Some(&[9; 16]));
-    assert_eq!(crate::store::tag_of(&plain), None);
+    assert_eq!(kv_service_store::tag_of(&tagged), Some(&[9; 16]));
+    assert_eq!(kv_service_store::tag_of(&plain), None);
     let apply = |payload| {
         let mut store = Store::new();
         assert_eq!(apply_entry(&mut store, Entry { kind: EntryKind::Normal, payload }).revision, 2);

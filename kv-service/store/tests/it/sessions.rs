@@ -1,9 +1,9 @@
 use std::assert_matches;
 
 use kv_client::command::{Comparison, SESSION_WINDOW, Target};
+use kv_service_store::MAX_SESSIONS;
 
 use super::*;
-use crate::store::MAX_SESSIONS;
 
 const APPEND: Operation<'static> = Operation::Append { key: b"k", value: b"x" };
 

@@ -3,13 +3,14 @@
 use std::assert_matches;
 use std::collections::BTreeMap;
 
-use kv_service::replica::{Application, Consistency, ExtraOptions, Options, Replica, Simple, StartError};
+use kv_service::replica::{
+    Application, Consistency, ExtraOptions, Options, Replica, ReplicaBuilder, Simple, StartError,
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::Fixture;
 use crate::cluster::WAIT_TIMEOUT;
-use crate::replica::builder;
 
 /// The address in the fixture's configuration. No other test uses this host.
 const ADDRESS: &str = "127.0.61.9:7201";
@@ -43,7 +44,9 @@ async fn start<A: Application + Default>(fixture: &Fixture) -> Result<Replica<Si
     let mut extra = ExtraOptions::default();
     extra.timeout = WAIT_TIMEOUT;
     extra.log.segment_bytes = 1 << 20;
-    builder(options, extra).start(A::default()).await
+    let mut builder = ReplicaBuilder::new(options);
+    builder.extra = extra;
+    builder.start(A::default()).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -28,7 +28,7 @@ pub(super) fn are_available() -> bool {
 pub(super) fn write(dir: &Path) -> Result<()> {
     for name in LIBRARIES {
         let mut doctests = fenced_programs("README.md", &read(&format!("{name}/README.md"))?);
-        for path in files_with(r"^ *//[/!] ```", &format!("{name}/src/**/*.rs"))? {
+        for path in files_with(r"^ *//[/!] ```", &format!("{name}/**/src/**/*.rs"))? {
             doctests += &fenced_programs(&path, &doc_comments(&read(&path)?));
         }
         for path in files_with("fn main", &format!("{name}/examples/*.rs"))? {

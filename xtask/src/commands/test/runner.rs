@@ -94,10 +94,11 @@ impl Test {
         self.name.split("::").any(|part| part.starts_with("timed_"))
     }
 
-    /// Whether this is an integration test of kv-service.
+    /// Whether this is an integration test of kv-service, of its node or of its replica library.
     pub(super) fn starts_nodes(&self) -> bool {
         let binary = self.binary.file_name().unwrap_or_default().to_string_lossy();
-        self.dir.ends_with("kv-service") && binary.starts_with("it-")
+        let crates = ["kv-service", "kv-service/node", "kv-service/replica"];
+        crates.iter().any(|dir| self.dir.ends_with(dir)) && binary.starts_with("it-")
     }
 
     /// The crate name followed by the test name.

@@ -7,7 +7,7 @@ use raft_core::configuration::MemberRole;
 
 use super::tests::{CLUSTER_VERSION, node, responded, unreachable_peer};
 use super::*;
-use crate::node::bootstrap::Statement;
+use crate::bootstrap::Statement;
 
 const OLD: ClusterId = ClusterId(7);
 const NEW: ClusterId = ClusterId(8);
@@ -251,7 +251,7 @@ fn the_startup_table_in_the_manual_matches_the_decisions() {
         let outcomes = columns.map(|rules| outcome(&case, rules(CLUSTER_VERSION)));
         table += &format!("| {directory} | {others} | {} |\n", outcomes.join(" | "));
     }
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/members-reference.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/members-reference.md");
     let page = fs::read_to_string(path).unwrap();
     let header = page.find(START).unwrap();
     let start = header + page[header..].find(HEADER_END).unwrap() + HEADER_END.len();

@@ -9,18 +9,18 @@ use tokio::time::{Instant, sleep};
 
 use super::rivals::{Lookout, Place, Verdict};
 use super::watch::is_written_elsewhere;
-use crate::node::StartError;
-use crate::node::bootstrap::contacts::GREETING_INTERVAL;
-use crate::node::bootstrap::decision::LONE_FOUNDER_WAIT;
-use crate::node::bootstrap::introduction::Introduction;
-use crate::node::bootstrap::survivors::Superseded;
-use crate::node::bootstrap::{WaitLogger, WaitReasonSender};
-use crate::node::data_dir::DataDirectory;
-use crate::node::remedies::RemedyTexts;
+use crate::StartError;
+use crate::bootstrap::contacts::GREETING_INTERVAL;
+use crate::bootstrap::decision::LONE_FOUNDER_WAIT;
+use crate::bootstrap::introduction::Introduction;
+use crate::bootstrap::survivors::Superseded;
+use crate::bootstrap::{WaitLogger, WaitReasonSender};
+use crate::data_dir::DataDirectory;
+use crate::remedies::RemedyTexts;
 
 impl Lookout {
     /// Returns when the node may start, which is at once unless its restore is pending. Fails if the restore must yield.
-    pub(crate) async fn await_turn(
+    pub async fn await_turn(
         mut self,
         listener: &mut dyn Listener,
         directory: &DataDirectory<impl Fs>,

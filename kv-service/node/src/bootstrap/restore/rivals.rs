@@ -15,29 +15,29 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
 use super::Restore;
-use crate::node::bootstrap::contacts::{GREETING_TIMEOUT, MAX_GREETING_TIMEOUT, runs_etcd};
-use crate::node::bootstrap::introduction::Introduction;
-use crate::node::bootstrap::reason::Reason;
+use crate::bootstrap::contacts::{GREETING_TIMEOUT, MAX_GREETING_TIMEOUT, runs_etcd};
+use crate::bootstrap::introduction::Introduction;
+use crate::bootstrap::reason::Reason;
 
 /// A request for the [`ClusterView`] of another cluster's node.
-pub(crate) type ViewQuery = Pin<Box<dyn Future<Output = Option<ClusterView>> + Send>>;
+pub type ViewQuery = Pin<Box<dyn Future<Output = Option<ClusterView>> + Send>>;
 
 /// What a node reports about its cluster. The field order is part of the replicas' protocol.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct ClusterView {
-    pub(crate) has_leader: bool,
-    pub(crate) voters: Vec<Voter>,
+pub struct ClusterView {
+    pub has_leader: bool,
+    pub voters: Vec<Voter>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Voter {
-    pub(crate) id: NodeId,
-    pub(crate) name: String,
-    pub(crate) peer_address: String,
+pub struct Voter {
+    pub id: NodeId,
+    pub name: String,
+    pub peer_address: String,
 }
 
 impl ClusterView {
-    pub(crate) fn from_observation(observation: &Observation) -> Self {
+    pub fn from_observation(observation: &Observation) -> Self {
         let mut voters = Vec::new();
         if let Some(members) = &observation.configuration {
             for member in members.members().iter().filter(|member| members.quorum().contains(member.id)) {
@@ -104,7 +104,7 @@ impl Survey {
 }
 
 /// Contacts the nodes that may be rivals.
-pub(crate) struct Lookout {
+pub struct Lookout {
     pub(super) restore: Restore,
     pub(super) local: Local,
     connector: Arc<dyn Connector>,
@@ -135,7 +135,7 @@ impl Place {
 
 impl Lookout {
     /// `query` asks a node of another cluster about that cluster.
-    pub(crate) fn new(
+    pub fn new(
         restore: &Restore,
         local: &Local,
         connector: &Arc<dyn Connector>,

@@ -13,33 +13,33 @@ use tokio::time::sleep;
 
 use super::is_sole_voter;
 use super::rivals::{Answer, Lookout, Place, Survey, Verdict};
-use crate::node::bootstrap::contacts::GREETING_INTERVAL;
-use crate::node::bootstrap::introduction::Introduction;
-use crate::node::bootstrap::reason::{Reason, second_restore_message};
-use crate::node::bootstrap::survivors::{POLL_INTERVAL, SecondCluster, Superseded};
-use crate::node::bootstrap::{WaitLogger, WaitReasonSender};
-use crate::node::data_dir::{SideFiles, SmallFile};
-use crate::node::remedies::RemedyTexts;
+use crate::bootstrap::contacts::GREETING_INTERVAL;
+use crate::bootstrap::introduction::Introduction;
+use crate::bootstrap::reason::{Reason, second_restore_message};
+use crate::bootstrap::survivors::{POLL_INTERVAL, SecondCluster, Superseded};
+use crate::bootstrap::{WaitLogger, WaitReasonSender};
+use crate::data_dir::{SideFiles, SmallFile};
+use crate::remedies::RemedyTexts;
 
 /// The pause between two looks while the first write waits for the other members to record it.
 const WRITE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The background task of a restored node.
-pub(crate) struct RestoreWatch {
-    pub(crate) lookout: Lookout,
-    pub(crate) peers: Peers,
-    pub(crate) observed: Receiver<Observation>,
-    pub(crate) files: SideFiles,
+pub struct RestoreWatch {
+    pub lookout: Lookout,
+    pub peers: Peers,
+    pub observed: Receiver<Observation>,
+    pub files: SideFiles,
     /// Returns the milliseconds since 1970.
-    pub(crate) system_clock: Arc<dyn Fn() -> u64 + Send + Sync>,
-    pub(crate) remedies: &'static RemedyTexts,
-    pub(crate) wait_reason: WaitReasonSender,
-    pub(crate) second_cluster: SecondCluster,
+    pub system_clock: Arc<dyn Fn() -> u64 + Send + Sync>,
+    pub remedies: &'static RemedyTexts,
+    pub wait_reason: WaitReasonSender,
+    pub second_cluster: SecondCluster,
 }
 
 impl RestoreWatch {
     /// Runs until a pending restore must yield. The caller must then stop the node.
-    pub(crate) async fn run(mut self) -> Superseded {
+    pub async fn run(mut self) -> Superseded {
         let restore = self.lookout.restore.clone();
         if restore.0.cluster_id.is_none() {
             return pending().await;

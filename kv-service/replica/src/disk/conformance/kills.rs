@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 
 use super::workload::{ENTRIES, Log, restore};
 use super::{CheckResult, Rule};
-use crate::replica::disk::DiskApplication;
-use crate::replica::encoding::PostcardError;
+use crate::disk::DiskApplication;
+use crate::encoding::PostcardError;
 
 /// Environment variable that passes the job file's path to the child.
 const JOB_VARIABLE: &str = "KV_CONFORMANCE_JOB";

@@ -13,7 +13,7 @@ use raft_core::types::EntryId;
 use super::kills::{Work, kill_during};
 use super::workload::{ENTRIES, Log, digest, entry_id, expect_applied, export, restore, with_view_open};
 use super::{CheckResult, Rule};
-use crate::replica::disk::DiskApplication;
+use crate::disk::DiskApplication;
 
 /// The entries at which the scenarios take their snapshots.
 const EARLY: usize = ENTRIES / 3;

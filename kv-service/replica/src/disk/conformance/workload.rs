@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
 use super::{CheckResult, Rule};
-use crate::replica::disk::snapshot::{self, Header};
-use crate::replica::disk::{Batch, DatabaseView, DiskApplication, SnapshotReader};
-use crate::replica::encoding::{PostcardError, encode};
+use crate::disk::snapshot::{self, Header};
+use crate::disk::{Batch, DatabaseView, DiskApplication, SnapshotReader};
+use crate::encoding::{PostcardError, encode};
 
 pub(super) const ENTRIES: usize = 120;
 const ENTRIES_PER_TERM: usize = 25;

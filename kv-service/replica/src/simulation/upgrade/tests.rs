@@ -8,8 +8,8 @@ use std::marker::PhantomData;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::replica::simulation::{Cause, Dice, Simulation, Upgrade};
-use crate::replica::{Application, OldVersion};
+use crate::simulation::{Cause, Dice, Simulation, Upgrade};
+use crate::{Application, OldVersion};
 
 /// The program has version 1.
 const UNVERSIONED: u8 = 0;

@@ -1,6 +1,6 @@
 //! Tests that the conformance check reports each deliberate bug, and passes correct applications.
 
-use kv_service::replica::conformance::{Rule, Violation, check};
+use kv_service_replica::conformance::{Rule, Violation, check};
 
 use super::ledger::{Command, Ledger, Quirk};
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use kv_service::replica::{
+use kv_service_replica::{
     ApplyError, Batch, DatabaseView, DiskApplication, EntryId, OldCommands, SnapshotReader,
 };
 use serde::{Deserialize, Serialize};

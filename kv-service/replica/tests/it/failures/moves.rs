@@ -5,12 +5,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use kv_service::replica::{Member, MemberRole};
+use kv_service_replica::{Member, MemberRole};
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 
-use crate::cluster::eventually;
-use crate::replica::{Node, TestSite, proxy, sum};
+use crate::waiting::eventually;
+use crate::{Node, TestSite, proxy, sum};
 
 /// Starts the replica that was first at address `first` at address `to`, with the default name and the original list.
 async fn start_at(site: &TestSite, first: usize, to: usize) -> Node {

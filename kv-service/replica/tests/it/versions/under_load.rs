@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use kv_service::replica::{
+use kv_service_replica::{
     Application, CompareError, Consistency, ExtraOptions, OldVersion, Options, ProposeError, Replica, Simple,
     with_call_timeout,
 };
@@ -16,9 +16,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::cluster::{WAIT_TIMEOUT, eventually};
-use crate::replica::TestSite;
-use crate::replica::builder;
+use crate::TestSite;
+use crate::builder;
+use crate::waiting::{WAIT_TIMEOUT, eventually};
 
 /// Version 1 can express only the command 1.
 const NEW_COMMAND: u64 = 2;

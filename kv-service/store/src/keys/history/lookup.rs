@@ -11,7 +11,7 @@ use super::{Change, History, partition_point};
 impl History {
     /// Returns a key's readable changes at or before revision `through`, newest first. Each iterator step takes O(log
     /// n). `newest` is the key's newest version or its tombstone.
-    pub(in crate::store::keys) fn changes_of_key<'a>(
+    pub(in crate::keys) fn changes_of_key<'a>(
         &'a self,
         newest: &'a Version,
         through: u64,
@@ -26,7 +26,7 @@ impl History {
     }
 
     /// Returns one revision's changes within `range`, in key order. The call and each iterator step take O(log n).
-    pub(in crate::store::keys) fn changes_in_range<'a>(
+    pub(in crate::keys) fn changes_in_range<'a>(
         &'a self,
         revision: u64,
         range: KeyRange<'_>,
@@ -44,7 +44,7 @@ impl History {
 
 impl Change {
     /// Whether this is the revision's last change to the key.
-    pub(in crate::store) const fn is_final(&self) -> bool {
+    pub(crate) const fn is_final(&self) -> bool {
         !self.is_superseded
     }
 }

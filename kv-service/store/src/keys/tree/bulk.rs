@@ -10,7 +10,7 @@ use super::{Bounds, Child, Keyed, Node, Slots, TARGET_WIDTH, Tree, WIDTH, prefet
 
 impl<T: Keyed> Tree<T> {
     /// Inserts `items`, which must be sorted by key and not already in the tree.
-    pub(in crate::store::keys) fn insert_sorted(&mut self, items: Vec<T>) {
+    pub(in crate::keys) fn insert_sorted(&mut self, items: Vec<T>) {
         let count = items.len();
         self.len += count;
         let mut siblings = self.root.insert_sorted(&mut items.into_iter(), count);
@@ -21,7 +21,7 @@ impl<T: Keyed> Tree<T> {
     }
 
     /// Removes a range. Takes O(log n), plus the time to free the nodes that no clone shares.
-    pub(in crate::store::keys) fn remove_range(&mut self, bounds: Bounds<'_>) {
+    pub(in crate::keys) fn remove_range(&mut self, bounds: Bounds<'_>) {
         let ranks = self.ranks(bounds);
         if !ranks.is_empty() {
             self.root.remove_ranks(ranks.clone());
@@ -30,7 +30,7 @@ impl<T: Keyed> Tree<T> {
     }
 
     /// Removes `keys`, which must be sorted, and returns their items. Ignores missing keys.
-    pub(in crate::store::keys) fn remove_sorted(&mut self, keys: &[&[u8]]) -> Vec<T> {
+    pub(in crate::keys) fn remove_sorted(&mut self, keys: &[&[u8]]) -> Vec<T> {
         let mut removed = Vec::with_capacity(keys.len());
         self.root.remove_sorted(keys, &mut removed);
         self.finish_removal(removed.len());

@@ -9,13 +9,13 @@ use std::ops::{Deref, DerefMut};
 use arrayvec::ArrayVec;
 use smallvec::SmallVec;
 
-use crate::store::keys::prefetch;
+use crate::keys::prefetch;
 
 /// The maximum number of items in a node.
 pub(super) const WIDTH: usize = 32;
 
 /// An item of a node.
-pub(in crate::store::keys) trait Keyed: Clone {
+pub(in crate::keys) trait Keyed: Clone {
     fn key(&self) -> &[u8];
 
     /// The size that the tree sums over ranges.

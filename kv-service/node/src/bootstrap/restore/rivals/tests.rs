@@ -1,7 +1,7 @@
 use raft_core::types::ClusterId;
 
 use super::*;
-use crate::node::bootstrap::Statement;
+use crate::bootstrap::Statement;
 
 const RESTORED: ClusterId = ClusterId(1);
 const OTHER: ClusterId = ClusterId(2);
