@@ -6,6 +6,7 @@
 )]
 
 pub mod address;
+pub mod atomic_file;
 pub mod bootstrap;
 pub mod calls;
 pub mod catch_up;

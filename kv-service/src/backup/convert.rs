@@ -3,7 +3,6 @@
 use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, IsTerminal, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use kv_client::command::{PasswordHash, ROOT, Secret};
@@ -14,10 +13,8 @@ use super::{Backup, BackupError, etcd};
 use crate::backup::format::{self, Contents};
 use crate::layout::{self, MEMBER};
 use crate::memory::Allowance;
+use crate::node::atomic_file;
 use crate::store::bcrypt;
-
-/// Only the owner can read the file, because it contains the values of the store.
-const FILE_MODE: u32 = 0o600;
 
 const BUFFER_BYTES: usize = 256 << 10;
 
@@ -142,7 +139,7 @@ impl<'a> Output<'a> {
         match self {
             Self::Stdout => write(&mut BufWriter::with_capacity(BUFFER_BYTES, io::stdout().lock()))
                 .map_err(|source| BackupError::Output { path: Self::STDOUT.into(), source }),
-            Self::File { path, directory } => write_file(path, directory, write),
+            Self::File { path, .. } => write_file(path, write),
         }
     }
 }
@@ -193,28 +190,11 @@ fn root_password_hash(
 }
 
 /// Atomically creates or replaces a private file. `write` must flush.
-fn write_file(
-    path: &Path,
-    directory: &Path,
-    write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
-) -> Result<(), BackupError> {
-    let output_error = |source| BackupError::Output { path: path.to_owned(), source };
+fn write_file(path: &Path, write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> Result<(), BackupError> {
     // Use a fixed temporary name, so that the next run cleans up after an interrupted one.
     let temp_path = path.with_added_extension("kvd-unfinished");
-    _ = fs::remove_file(&temp_path);
-    let file = File::options()
-        .write(true)
-        .create_new(true)
-        .mode(FILE_MODE)
-        .open(&temp_path)
-        .map_err(output_error)?;
-    write(&mut BufWriter::with_capacity(BUFFER_BYTES, &file))
-        .and_then(|()| file.sync_all())
-        .and_then(|()| fs::rename(&temp_path, path))
-        // Ignore cleanup errors, so that the original error is reported.
-        .inspect_err(|_| drop(fs::remove_file(&temp_path)))
-        .and_then(|()| File::open(directory)?.sync_all())
-        .map_err(output_error)
+    atomic_file::replace(path, &temp_path, |file| write(&mut BufWriter::with_capacity(BUFFER_BYTES, file)))
+        .map_err(|source| BackupError::Output { path: path.to_owned(), source })
 }
 
 /// The `--quota-backend-bytes` that etcd needs for a snapshot of `length` bytes.

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 
 use raft_net::tls::{Identity, TlsError};
 use rcgen::{CertifiedKey, KeyPair};
-use tempfile::NamedTempFile;
 
 use crate::config::listen::Port;
+use crate::node::atomic_file;
 
 fn paths(port: &Port) -> [PathBuf; 2] {
     ["cert.pem", "key.pem"].map(|name| port.self_signed_dir.join(name))
@@ -48,16 +48,12 @@ fn store(port: &Port, created: &CertifiedKey<KeyPair>) -> io::Result<()> {
     let [certificate, key] = paths(port);
     // The certificate comes last, so that a crash never leaves it beside another key.
     _ = std::fs::remove_file(&certificate);
-    write(dir, &key, &created.signing_key.serialize_pem())?;
-    write(dir, &certificate, &created.cert.pem())
+    write(&key, &created.signing_key.serialize_pem())?;
+    write(&certificate, &created.cert.pem())
 }
 
-fn write(dir: &Path, path: &Path, text: &str) -> io::Result<()> {
-    let mut file = NamedTempFile::new_in(dir)?;
-    file.write_all(text.as_bytes())?;
-    file.as_file().sync_all()?;
-    file.persist(path)?;
-    Ok(())
+fn write(path: &Path, text: &str) -> io::Result<()> {
+    atomic_file::replace(path, &path.with_added_extension("tmp"), |mut file| file.write_all(text.as_bytes()))
 }
 
 /// The certificate names the port's hosts, and does not expire.

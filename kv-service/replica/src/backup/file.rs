@@ -5,11 +5,11 @@
 //! ```
 //! Integers are little-endian. The state is in the state machine's snapshot format.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Seek, SeekFrom, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use kv_service_node::atomic_file;
 use raft_core::snapshot::SnapshotView;
 use raft_core::types::EntryId;
 use serde::{Deserialize, Serialize};
@@ -70,17 +70,13 @@ impl<W: Write> Write for Checksummed<W> {
 /// Replaces the file at `path` atomically and durably.
 pub(super) fn write(path: &Path, head: &Head, view: Box<dyn SnapshotView>) -> io::Result<()> {
     let temp_path = path.with_added_extension(format!("{:08x}.part", rand::random::<u32>()));
-    let written = write_checked(&temp_path, head, view).and_then(|()| fs::rename(&temp_path, path));
-    written.inspect_err(|_| drop(fs::remove_file(&temp_path)))?;
-    let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
-    File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
+    atomic_file::replace(path, &temp_path, |file| write_checked(file, &temp_path, head, view))
 }
 
-fn write_checked(path: &Path, head: &Head, view: Box<dyn SnapshotView>) -> io::Result<()> {
-    let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+fn write_checked(file: &File, path: &Path, head: &Head, view: Box<dyn SnapshotView>) -> io::Result<()> {
     let head = postcard::to_vec(head).map_err(io::Error::other)?;
     let length = u32::try_from(head.len()).map_err(io::Error::other)?;
-    let mut out = Checksummed { out: BufWriter::new(&file), hasher: crc32fast::Hasher::new() };
+    let mut out = Checksummed { out: BufWriter::new(file), hasher: crc32fast::Hasher::new() };
     out.write_all(&[MAGIC, &FORMAT.to_le_bytes()[..], &length.to_le_bytes(), &head].concat())?;
     let check = view.write_unchecked(&mut out)?;
     // Free this copy of the state before the check decodes another.
@@ -88,7 +84,6 @@ fn write_checked(path: &Path, head: &Head, view: Box<dyn SnapshotView>) -> io::R
     let checksum = out.hasher.clone().finalize();
     out.write_all(&checksum.to_le_bytes())?;
     out.flush()?;
-    file.sync_all()?;
     let (_, state) = read(path)?;
     check.map_or(Ok(()), |check| check(&mut state.reader()?))
 }

@@ -12,6 +12,7 @@ use raft_core::fs::{Fs, StdFs, folder_above, is_full};
 
 use super::{Contents, Target};
 use crate::config::time::Time;
+use crate::node::atomic_file;
 use crate::node::data_dir::SNAPSHOTS;
 
 /// The file in the data directory that records the last target used.
@@ -227,17 +228,16 @@ impl Target for Directory {
         }
         let unfinished_key = format!("{key}{}", *PROCESS_SUFFIX);
         let unfinished = self.root.join(&unfinished_key);
-        let write = || {
-            let file =
-                File::options().write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
-            let mut out =
-                BufWriter::with_capacity(256 << 10, SyncingWriter { target: self, file, unsynced: 0 });
+        let write = |file: &File| {
+            let writer = SyncingWriter { target: self, file: file.try_clone()?, unsynced: 0 };
+            let mut out = BufWriter::with_capacity(256 << 10, writer);
             contents(&mut out)?;
-            out.into_inner()?.file.sync_all()?;
-            fs::rename(&unfinished, self.root.join(key))?;
-            StdFs.sync_dir(&directory)
+            out.into_inner()?;
+            Ok(())
         };
-        write().inspect_err(|_| _ = self.remove(&[&unfinished_key]))
+        // This removal also takes a directory that the failed upload leaves empty.
+        atomic_file::replace(&self.root.join(key), &unfinished, write)
+            .inspect_err(|_| _ = self.remove(&[&unfinished_key]))
     }
 
     fn remove(&self, keys: &[&str]) -> io::Result<()> {
