@@ -7,6 +7,7 @@
 #[cfg(feature = "connector")]
 pub mod connector;
 pub mod frame;
+mod host_port;
 mod login;
 pub mod preamble;
 #[cfg(feature = "tls")]
@@ -25,6 +26,7 @@ pub use transport::{
 /// What only kv-service and kv-client need. It may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::host_port::{bare_host, join_host_port, split_host_port, without_port};
     pub use crate::login::without_login;
     #[cfg(feature = "tls")]
     pub use crate::tls::expiries::expiries_in;

@@ -54,6 +54,7 @@ use pem::read_pem;
 pub use watched::RefusedFile;
 
 use crate::connector::{Accepted, Access, BoxStream, Connector, Listener, RefusalLog, UNIX_PREFIX};
+use crate::host_port::{bare_host, split_host_port, without_port};
 use accepting::{Handshaker, LazyTlsStream};
 use rejection::{Explained, Presented};
 use source_address::AddressCheck;
@@ -133,12 +134,9 @@ impl Tls {
 
 /// The host part of an address, without an IPv6 zone. For a Unix socket, this is `localhost` unless the file is named `HOST:PORT`.
 fn host(address: &str) -> &str {
-    let (name, default) = match address.strip_prefix(UNIX_PREFIX) {
-        Some(path) => (path.rsplit_once('/').map_or(path, |(_directory, file)| file), "localhost"),
-        None => (address, address),
-    };
-    let host = name.rsplit_once(':').map_or(default, |(host, _port)| host).trim_matches(['[', ']']);
-    host.split_once('%').map_or(host, |(ip, _zone)| ip)
+    let Some(path) = address.strip_prefix(UNIX_PREFIX) else { return bare_host(without_port(address)) };
+    let file = path.rsplit_once('/').map_or(path, |(_directory, file)| file);
+    split_host_port(file).map_or("localhost", |(host, _port)| bare_host(host))
 }
 
 /// Which connecting peers (*callers*) a [`TlsListener`] accepts.

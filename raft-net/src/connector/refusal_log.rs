@@ -8,6 +8,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::host_port::without_port;
+
 /// The rate limit allows [`MAX_LINES`] lines per period. Duplicates within a period are suppressed, so that a client
 /// that keeps retrying cannot use up the limit.
 const PERIOD: Duration = Duration::from_secs(30);
@@ -28,7 +30,7 @@ struct Period {
 impl RefusalLog {
     pub(crate) fn write(&self, remote: &str, subject: &str, reason: &dyn Display) {
         // Ignore the source port, which changes with each attempt.
-        let host = remote.rsplit_once(':').map_or(remote, |(host, _port)| host);
+        let host = without_port(remote);
         let refusal = [host.to_owned(), subject.to_owned(), reason.to_string()];
         let admitted = self.0.lock().admit(refusal, Instant::now());
         if let Some(omitted) = admitted {

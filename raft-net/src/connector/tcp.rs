@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use tokio::net::{TcpSocket, TcpStream, UnixStream, lookup_host};
 
 use super::{Accepted, BoxStream, Connector, Listener, UNIX_PREFIX};
+use crate::host_port::split_host_port;
 
 /// The kernel closes a connection between nodes if the other node accepts no data for this long. By default,
 /// the kernel would retry for about 15 minutes, at growing intervals. With such long intervals, the
@@ -109,8 +110,8 @@ struct ZonedAddress<'a> {
 
 impl<'a> ZonedAddress<'a> {
     fn parse(address: &'a str) -> Option<Self> {
-        let (host, port) = address.strip_prefix('[')?.rsplit_once("]:")?;
-        let (ip, zone) = host.split_once('%')?;
+        let (host, port) = split_host_port(address)?;
+        let (ip, zone) = host.strip_circumfix('[', ']')?.split_once('%')?;
         Some(Self { ip: ip.parse().ok()?, zone, port: port.parse().ok()? })
     }
 

@@ -20,6 +20,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::connector::{Accepted, Listener};
+use crate::host_port::without_port;
 use crate::transport::codec::decode_message;
 use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
@@ -152,7 +153,7 @@ fn log_refusal(shared: &Shared, remote: &str, error: &ConnectionError) {
         }
         ConnectionError::Refused(refused) => refused.sender.id.to_string(),
         // Omit the port, because it changes with each attempt and would make a repeated error look new.
-        _ => remote.rsplit_once(':').map_or(remote, |(host, _port)| host).to_owned(),
+        _ => without_port(remote).to_owned(),
     };
     match shared.should_log(&subject, error.to_string()) {
         true => tracing::warn!(%remote, %error, "incoming connection refused"),

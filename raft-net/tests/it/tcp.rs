@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use raft_core::transport::{SendError, Transport};
 use raft_net::connector::{TcpConnector, TcpListener};
+use raft_net::internal::split_host_port;
 use raft_net::{BackoffBounds, LaneBounds, Local, NetTransport, Options};
 use tokio::sync::mpsc;
 
@@ -127,7 +128,7 @@ async fn a_peer_that_accepts_connections_and_then_hangs_is_reported() {
 #[tokio::test]
 async fn a_port_in_use_is_an_error() {
     let (_listener, address) = listen("127.0.0.1:0").await;
-    let port = address.rsplit_once(':').unwrap().1;
+    let port = split_host_port(&address).unwrap().1;
     let error = TcpListener::bind(&format!("127.0.0.1:{port}")).await.unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::AddrInUse);
 }

@@ -10,6 +10,7 @@ use kv_client::internal::input::arguments::{trim, without_return};
 use kv_client::protocol::Credentials;
 use kv_client::tls::{Servers, Tls};
 use raft_net::connector::UNIX_PREFIX;
+use raft_net::internal::split_host_port;
 
 use crate::format;
 
@@ -126,7 +127,7 @@ pub(crate) fn parse_endpoint(text: &str) -> Result<String, &'static str> {
         return Err("expected HOST:PORT without a login: use --user");
     }
     let address = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
-    let port = address.rsplit_once(':').filter(|(host, _)| !host.is_empty() && !host.contains('/'));
+    let port = split_host_port(address).filter(|(host, _)| !host.is_empty() && !host.contains('/'));
     match port.map(|(_, port)| port.parse::<u16>()) {
         Some(Ok(1..)) => Ok(address.to_owned()),
         _ => Err(

@@ -11,6 +11,7 @@ use kv_client::protocol::{
 };
 use kv_client::{Client, NodeError, Problem};
 use raft_net::connector::UNIX_PREFIX;
+use raft_net::internal::{join_host_port, split_host_port};
 
 use super::{Force, Roster, WaitArgs, apply_changes, is_leaving, parse_id, print_outcome, wait};
 use crate::diagnosis::is_denial;
@@ -85,8 +86,8 @@ fn parse_address(text: &str) -> Result<String, &'static str> {
 /// Combines `host` with the port of `address`.
 fn with_host(address: &str, host: &str) -> Result<String> {
     ensure!(!host.contains('@'), Usage(TAKES_NO_LOGIN));
-    let (_, port) = address.rsplit_once(':').unwrap_or_default();
-    Ok(if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
+    let (_, port) = split_host_port(address).unwrap_or_default();
+    Ok(join_host_port(host, port))
 }
 
 /// The reason why a node cannot be added.
