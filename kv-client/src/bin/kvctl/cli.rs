@@ -1,4 +1,4 @@
-//! The command-line definition. Doc comments in this file become the `--help` text.
+//! The command-line definition, and the properties of each command. The commands' doc comments become the `--help` text.
 
 use std::path::PathBuf;
 
@@ -125,61 +125,95 @@ pub(crate) enum Command {
     Bench(bench::BenchArgs),
 }
 
-impl Command {
+/// What the code around a command needs to know about it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Properties<'a> {
+    /// The key, prefix or lock that the command names, if there is only one. It helps to explain a denied request.
+    pub(crate) key: Option<&'a [u8]>,
     /// Whether the command sends its writes with a session, which lets the client retry a write without
     /// applying it twice. Without a session, a lost reply leaves the outcome unknown. The user can safely
     /// repeat a put in that case, but not an increment.
-    pub(crate) const fn needs_session(&self) -> bool {
+    pub(crate) needs_session: bool,
+    /// Whether the command uses [`Client::for_bulk_transfer`](kv_client::Client::for_bulk_transfer).
+    pub(crate) is_bulk: bool,
+    /// Whether the command ignores `--user`, and so asks for no password.
+    pub(crate) is_anonymous: bool,
+    /// Whether the command prints text even with `--output json`, which then causes a warning.
+    pub(crate) prints_only_text: bool,
+    pub(crate) on_signal: OnSignal,
+}
+
+/// What SIGINT or SIGTERM does to a running command.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum OnSignal {
+    /// The command fails with an error, because the outcome of an interrupted write is unknown.
+    Fail,
+    /// The command ends without an error message.
+    End,
+    /// The command handles the signal itself.
+    Delegate,
+}
+
+impl Command {
+    pub(crate) fn properties(&self) -> Properties<'_> {
+        let plain = Properties {
+            key: None,
+            needs_session: false,
+            is_bulk: false,
+            is_anonymous: false,
+            prints_only_text: false,
+            on_signal: OnSignal::Fail,
+        };
+        let read = Properties { on_signal: OnSignal::End, ..plain };
+        let exactly_once = Properties { needs_session: true, ..plain };
         match self {
-            Self::Append(_)
-            | Self::Incr(_)
-            | Self::Txn(_)
-            | Self::Undo(_)
-            | Self::Import(_)
-            | Self::Lock(_)
-            | Self::Elect(_) => true,
-            Self::Get(_)
-            | Self::Ls(_)
-            | Self::History(_)
-            | Self::Put(_)
-            | Self::Del(_)
-            | Self::Cas(_)
-            | Self::Watch(_)
-            | Self::Lease(_)
+            Self::Get(args) => Properties { key: Some(&args.key.0), ..read },
+            Self::History(args) => Properties { key: Some(&args.key.0), ..read },
+            Self::Watch(args) => Properties { key: Some(&args.key.0), ..read },
+            Self::Export(args) => Properties { key: Some(&args.prefix.0), is_bulk: true, ..read },
+            Self::Ls(_) | Self::Status | Self::Top(_) => read,
+            Self::Put(args) => Properties { key: Some(&args.key.0), ..plain },
+            Self::Del(args) => Properties { key: args.key.as_ref().map(|key| &key.0[..]), ..plain },
+            Self::Cas(args) => Properties { key: Some(&args.key.0), ..plain },
+            Self::Append(args) => Properties { key: Some(&args.key.0), ..exactly_once },
+            Self::Incr(args) => Properties { key: Some(&args.key.0), ..exactly_once },
+            Self::Txn(_) => exactly_once,
+            Self::Undo(_) => Properties { is_bulk: true, ..exactly_once },
+            Self::Import(args) => Properties {
+                is_bulk: true,
+                prints_only_text: true,
+                // After a signal, an import from etcd copies the remaining changes and then finishes.
+                on_signal: if args.etcd.is_enabled() { OnSignal::Delegate } else { OnSignal::Fail },
+                ..exactly_once
+            },
+            Self::Lock(args) => Properties {
+                key: Some(args.name.as_encoded_bytes()),
+                prints_only_text: true,
+                // Signals are forwarded to the user's command.
+                on_signal: OnSignal::Delegate,
+                ..exactly_once
+            },
+            Self::Elect(args) => Properties {
+                key: Some(args.name.as_encoded_bytes()),
+                on_signal: OnSignal::End,
+                ..exactly_once
+            },
+            Self::Lease(lease::LeaseCommand::Renew { .. }) => {
+                Properties { on_signal: OnSignal::End, ..plain }
+            }
+            Self::Health(_) => Properties { is_anonymous: true, ..plain },
+            Self::Cert(_) | Self::Snapshot(_) => Properties { prints_only_text: true, ..plain },
+            Self::Lease(_)
             | Self::Compact { .. }
-            | Self::Status
-            | Self::Health(_)
             | Self::Doctor(_)
-            | Self::Top(_)
             | Self::Member(_)
             | Self::Leader(_)
             | Self::Upgrade(_)
-            | Self::Export(_)
             | Self::User(_)
             | Self::Role(_)
             | Self::Auth(_)
             | Self::Env
-            | Self::Cert(_)
-            | Self::Snapshot(_)
-            | Self::Bench(_) => false,
+            | Self::Bench(_) => plain,
         }
-    }
-
-    /// The key, prefix or lock that the command names, if there is only one.
-    pub(crate) fn key(&self) -> Option<&[u8]> {
-        Some(match self {
-            Self::Get(args) => &args.key.0,
-            Self::History(args) => &args.key.0,
-            Self::Put(args) => &args.key.0,
-            Self::Del(args) => &args.key.as_ref()?.0,
-            Self::Append(args) => &args.key.0,
-            Self::Incr(args) => &args.key.0,
-            Self::Cas(args) => &args.key.0,
-            Self::Watch(args) => &args.key.0,
-            Self::Export(args) => &args.prefix.0,
-            Self::Lock(args) => args.name.as_encoded_bytes(),
-            Self::Elect(args) => args.name.as_encoded_bytes(),
-            _ => return None,
-        })
     }
 }

@@ -2,10 +2,11 @@
 
 use std::io::{self, IsTerminal};
 
-use clap::ArgMatches;
 use clap::parser::ValueSource;
+use clap::{ArgMatches, FromArgMatches};
 use kv_client::internal::input::arguments::innermost;
 
+use crate::cli::Command;
 use crate::format::Format;
 
 /// Returns a warning for each option that has no effect. Environment variables are exempt, because they are shared by
@@ -26,7 +27,6 @@ pub(crate) fn warnings(matches: &ArgMatches) -> Vec<String> {
         }
     };
     warn(has("password_file") && source("user").is_none(), "--password-file", "without --user");
-    let only_text = "on this command, which prints text";
     match matches.subcommand_name().unwrap_or_default() {
         "get" => {
             warn(has("count_only") && has("sort_by"), "--sort-by", "with --count-only");
@@ -49,12 +49,13 @@ pub(crate) fn warnings(matches: &ArgMatches) -> Vec<String> {
                     "without --from-etcd",
                 );
             }
-            warn(is_json, "--output json", only_text);
         }
         "export" => warn(output == Some(Format::Table), "--output table", "on an export, which is JSON"),
-        "cert" | "lock" | "snapshot" => warn(is_json, "--output json", only_text),
         "shell" => warn(has("keep_going") && io::stdin().is_terminal(), "--keep-going", "on a terminal"),
         _ => {}
+    }
+    if is_json && let Ok(command) = Command::from_arg_matches(matches) {
+        warn(command.properties().prints_only_text, "--output json", "on this command, which prints text");
     }
     warnings
 }

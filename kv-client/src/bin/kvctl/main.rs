@@ -63,7 +63,7 @@ fn execute(mut global: Global, program: Program) -> Result<u8> {
         Program::Command(Command::Cert(command)) => cert::cert(command).map(|()| 0),
         Program::Command(command) => {
             context::apply(&mut global)?;
-            if matches!(command, Command::Health(_)) {
+            if command.properties().is_anonymous {
                 global.login.user = None;
             }
             global.login.read_password()?;
@@ -82,7 +82,7 @@ fn run_once(global: &Global, command: Command) -> Result<u8> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
     let result = runtime.block_on(async {
-        let client = clients::connect(global, command.needs_session())?;
+        let client = clients::connect(global, command.properties().needs_session)?;
         let code = run::run(&client, global, command).await;
         clients::close(global, [client]).await;
         Ok(code)

@@ -3,8 +3,7 @@
 use anyhow::{Context, Result};
 use kv_client::Client;
 
-use crate::cli::Command;
-use crate::commands::lease::LeaseCommand;
+use crate::cli::{Command, OnSignal, Properties};
 use crate::commands::{
     access, bench, cert, context, doctor, export, health, history, import, leader, lease, lock, ls, member,
     read, snapshot, status, top, txn, undo, upgrade, watch, write,
@@ -18,19 +17,10 @@ pub(crate) async fn run(client: &Client, global: &Global, command: Command) -> u
     // Collects the extra clients that `bench` creates, so that their sessions are closed even if a signal
     // interrupts the command.
     let mut extra_clients = Vec::new();
-    let is_bulk = matches!(command, Command::Import(_) | Command::Export(_) | Command::Undo(_));
+    let Properties { key, is_bulk, on_signal, .. } = command.properties();
+    let key = key.map(<[u8]>::to_vec);
     let client = &if is_bulk { client.clone().for_bulk_transfer() } else { client.clone() };
-    let key = command.key().map(<[u8]>::to_vec);
-    let result = match command {
-        // An import from etcd handles signals itself: it copies the remaining changes and then finishes.
-        Command::Import(args) if args.etcd.is_enabled() => import::follow(client, global, args.etcd).await,
-        // `lock` also handles signals itself: it forwards them to the user's command.
-        command @ Command::Lock(_) => dispatch(client, &mut extra_clients, global, command).await,
-        command => {
-            let expects_signal = ends_with_signal(&command);
-            until_signal(expects_signal, dispatch(client, &mut extra_clients, global, command)).await
-        }
-    };
+    let result = until_signal(on_signal, dispatch(client, &mut extra_clients, global, command)).await;
     let code = match result {
         Ok(code) => code,
         Err(error) if exit::is_timeout(&error) => {
@@ -46,25 +36,13 @@ pub(crate) async fn run(client: &Client, global: &Global, command: Command) -> u
     code
 }
 
-/// Whether a signal is a normal way to end the command. An interrupted write, in contrast, is an
-/// error, because its outcome is unknown.
-const fn ends_with_signal(command: &Command) -> bool {
-    matches!(
-        command,
-        Command::Get(_)
-            | Command::Ls(_)
-            | Command::History(_)
-            | Command::Watch(_)
-            | Command::Elect(_)
-            | Command::Lease(LeaseCommand::Renew { .. })
-            | Command::Status
-            | Command::Top(_)
-            | Command::Export(_)
-    )
-}
-
-/// Runs `work` until it finishes or a signal arrives. A signal is an error unless `expects_signal` is set.
-async fn until_signal(expects_signal: bool, work: impl Future<Output = Result<u8>>) -> Result<u8> {
+/// Runs `work` until it finishes, or until a signal arrives that `work` does not handle itself.
+async fn until_signal(on_signal: OnSignal, work: impl Future<Output = Result<u8>>) -> Result<u8> {
+    let expects_signal = match on_signal {
+        OnSignal::Delegate => return work.await,
+        OnSignal::End => true,
+        OnSignal::Fail => false,
+    };
     let mut signals = Signals::new().context("cannot install signal handlers")?;
     tokio::select! {
         result = work => result,
@@ -105,6 +83,9 @@ async fn dispatch(
         Command::Member(command) => return member::member(client, global, command).await,
         Command::Leader(command) => leader::leader(client, global, command).await?,
         Command::Upgrade(command) => upgrade::upgrade(client, global, command).await?,
+        Command::Import(args) if args.etcd.is_enabled() => {
+            return import::follow(client, global, args.etcd).await;
+        }
         Command::Import(args) => import::import(client, global, args).await?,
         Command::Export(args) => export::export(client, global, args).await?,
         Command::User(command) => access::user(client, global, command).await?,
