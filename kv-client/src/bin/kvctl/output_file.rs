@@ -6,7 +6,7 @@ use std::io::{self, BufWriter, Stdout, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use tempfile::NamedTempFile;
+use tempfile::{NamedTempFile, TempPath};
 
 /// Owner-only permissions, because the file contains the store's data.
 const FILE_MODE: u32 = 0o600;
@@ -78,9 +78,8 @@ impl AtomicFile {
     /// Makes the file durable and renames it to its final path. Replaces an existing file.
     pub(crate) fn finish(mut self) -> io::Result<()> {
         self.sync()?;
-        self.out.into_inner().map_err(|error| error.into_error())?.persist(&self.path)?;
-        // An fsync of the directory makes the rename durable.
-        File::open(parent_dir(&self.path))?.sync_all()
+        let file = self.out.into_inner().map_err(|error| error.into_error())?;
+        rename_durably(file.into_temp_path(), &self.path, DirectorySync::Required)
     }
 }
 
@@ -91,6 +90,24 @@ impl Write for AtomicFile {
 
     fn flush(&mut self) -> io::Result<()> {
         self.out.flush()
+    }
+}
+
+/// Whether [`rename_durably`] fails if it cannot fsync the directory, which some file systems do not support.
+#[derive(Clone, Copy)]
+pub(crate) enum DirectorySync {
+    Required,
+    /// The renamed file survives a process crash, but perhaps not a power failure.
+    BestEffort,
+}
+
+/// Gives a temporary file its final path, and fsyncs the directory. The contents must already be durable.
+pub(crate) fn rename_durably(temporary: TempPath, path: &Path, sync: DirectorySync) -> io::Result<()> {
+    temporary.persist(path)?;
+    let synced = File::open(parent_dir(path)).and_then(|directory| directory.sync_all());
+    match sync {
+        DirectorySync::Required => synced,
+        DirectorySync::BestEffort => Ok(()),
     }
 }
 

@@ -13,6 +13,7 @@ use tempfile::TempPath;
 
 use super::Undo;
 use crate::backing::Backing;
+use crate::output_file::{DirectorySync, rename_durably};
 use crate::state_dir;
 
 const NAME_PREFIX: &str = "kvctl-undo-";
@@ -132,14 +133,10 @@ impl Spool {
 
     /// Makes the file durable under its final name, and also returns its length. A plan in memory has no path.
     pub(super) fn publish(self) -> io::Result<(Backing, u64, Option<PathBuf>)> {
-        let PartialPlan { backing, path, location, length } = self.current.expect("a plan is never empty");
-        let (Some(temporary), Location::Directory(dir)) = (path, location) else {
-            return Ok((backing, length, None));
-        };
+        let PartialPlan { backing, path, length, .. } = self.current.expect("a plan is never empty");
+        let Some(temporary) = path else { return Ok((backing, length, None)) };
         let path = temporary.with_extension(PLAN_EXTENSION);
-        temporary.persist(&path)?;
-        // Best effort: some file systems cannot fsync a directory. The plan still survives a process crash.
-        _ = File::open(dir).and_then(|dir| dir.sync_all());
+        rename_durably(temporary, &path, DirectorySync::BestEffort)?;
         Ok((backing, length, Some(path)))
     }
 }
