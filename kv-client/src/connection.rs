@@ -41,13 +41,8 @@ use raft_net::connector::BoxStream;
 pub const FRAME_LIMITS: FrameLimits =
     FrameLimits { head_bytes: 64 * 1024, tail_bytes: MAX_COMMAND_BYTES as u32 };
 
-/// The frame limits for replies to reads in the given protocol version. The head limit also applies to requests.
-#[must_use]
-pub const fn frame_limits(protocol: u16) -> FrameLimits {
-    if protocol >= 2 { LONG_REPLY_LIMITS } else { FRAME_LIMITS }
-}
-
-/// Limits large enough for the longest key, and for a watch event with maximum-size old and new values.
+/// The frame limits for replies, large enough for the longest key, and for a watch event with maximum-size old and new
+/// values. The head limit also applies to requests.
 pub const LONG_REPLY_LIMITS: FrameLimits = FrameLimits {
     head_bytes: 2 * FRAME_LIMITS.head_bytes,
     tail_bytes: 2 * crate::command::Limits::WIDE.value_bytes as u32 + FRAME_LIMITS.tail_bytes,
@@ -129,9 +124,7 @@ impl Connection {
         let link =
             Arc::new(LinkStats { round_trip: started_at.elapsed(), is_receiving: AtomicBool::new(false) });
         let check = LeaderCheck::new(welcome.node_id, start_query);
-        tokio::spawn(
-            driver::Driver::new(stream, incoming, queue, Arc::clone(&link), check, welcome.protocol).run(),
-        );
+        tokio::spawn(driver::Driver::new(stream, incoming, queue, Arc::clone(&link), check).run());
         let slots = Arc::new(Semaphore::new(MAX_IN_FLIGHT));
         Ok(Self {
             welcome,

@@ -78,7 +78,7 @@ pub use response::{ReadOptions, Response, Versioned};
 /// What `kvd` and `kvctl` share. It may change in any release.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::connection::{LONG_REPLY_LIMITS, frame_limits};
+    pub use crate::connection::LONG_REPLY_LIMITS;
 
     #[cfg(feature = "authority")]
     pub mod authority {

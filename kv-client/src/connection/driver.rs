@@ -16,7 +16,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use super::leader_check::LeaderCheck;
 use super::timeouts::{MIN_TRANSFER_BYTES, Traffic};
-use super::{Call, Caller, LinkStats, MAX_IN_FLIGHT, ReplyFrame, RequestError, frame_limits};
+use super::{Call, Caller, LONG_REPLY_LIMITS, LinkStats, MAX_IN_FLIGHT, ReplyFrame, RequestError};
 use crate::command::Limits;
 use crate::error::Problem;
 use crate::protocol::{Refusal, Reply, Request, SIGN_OF_LIFE, decode_head};
@@ -106,15 +106,14 @@ impl Driver {
         queue: mpsc::UnboundedReceiver<Call>,
         link: Arc<LinkStats>,
         leader_check: LeaderCheck,
-        protocol: u16,
     ) -> Self {
-        let limits = frame_limits(protocol);
+        let limits = FrameLimits { tail_bytes: Limits::WIDE.command_bytes as u32, ..LONG_REPLY_LIMITS };
         let (reader, writer) = split(stream);
         Self {
             reader,
             writer,
             incoming,
-            out: WriteBuffer::new(FrameLimits { tail_bytes: Limits::WIDE.command_bytes as u32, ..limits }),
+            out: WriteBuffer::new(limits),
             unflushed: false,
             head: Vec::new(),
             queue,

@@ -4,7 +4,6 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::decode_head;
 use crate::command::Secret;
 
 /// The protocol versions that a client or node supports.
@@ -17,13 +16,8 @@ pub struct ProtocolRange {
 }
 
 impl ProtocolRange {
-    /// The versions that this binary supports. Version 2 lets a read reply exceed [`FRAME_LIMITS`](crate::FRAME_LIMITS),
-    /// so that any stored value fits. Version 3 adds the refusals for the limits of a role.
-    pub const OURS: Self = Self { oldest: 1, newest: 3 };
-
-    /// The protocol of the oldest binaries, which use data format 0. They advertise protocol version 1, but their hello
-    /// lacks the [`ClientHello::forward`] field and is incompatible, so they are treated as version 0.
-    const FORMAT_0: Self = Self { oldest: 0, newest: 0 };
+    /// The versions that this binary supports. Version 3 adds the refusals for the limits of a role.
+    pub const OURS: Self = Self { oldest: 2, newest: 3 };
 
     /// Returns the newest version that both ranges contain, or `None` if they have no common
     /// version.
@@ -74,20 +68,9 @@ impl ClientHello {
     /// this range, so this works even if the rest of `head` cannot be decoded.
     #[must_use]
     pub fn versions(head: &[u8]) -> Option<ProtocolRange> {
-        match postcard::from_bytes(head).ok()? {
-            _ if decode_head::<Format0Hello>(head).is_ok_and(|(range, _)| range == FORMAT_0_HELLO.0) => {
-                Some(ProtocolRange::FORMAT_0)
-            }
-            range => Some(range),
-        }
+        postcard::from_bytes(head).ok()
     }
 }
-
-/// The hello of [`ProtocolRange::FORMAT_0`]: the versions and a token.
-type Format0Hello = (ProtocolRange, Option<String>);
-
-/// The hello that clients of [`ProtocolRange::FORMAT_0`] send.
-const FORMAT_0_HELLO: Format0Hello = (ProtocolRange { oldest: 1, newest: 1 }, None);
 
 /// A node's response to [`ClientHello`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -241,6 +241,21 @@ fn the_newest_common_protocol_is_chosen() {
 }
 
 #[test]
+fn a_client_of_protocol_1_is_told_to_upgrade() {
+    let node = ProtocolRange::OURS;
+    // Only the versions are read, so a hello without the field `forward` gets the same refusal.
+    for hello in [&[1, 1, 0, 0][..], &[1, 1, 0]] {
+        let client = ClientHello::versions(hello).unwrap();
+        assert_eq!(node.common(client), None);
+        assert_eq!(
+            HelloRefusal::Protocol { name: "n1".to_owned(), client, node }.to_string(),
+            "the client supports protocol 1, but node n1 supports 2 to 3: upgrade the client"
+        );
+    }
+    assert_eq!(node.common(ProtocolRange { oldest: 1, newest: 2 }), Some(2));
+}
+
+#[test]
 fn debug_output_redacts_the_token() {
     let hello = ClientHello {
         protocol: ProtocolRange { oldest: 1, newest: 1 },

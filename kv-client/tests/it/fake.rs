@@ -314,7 +314,7 @@ impl Fake {
         match refusal {
             Some(refusal) => ServerHello::Refused(refusal.clone()),
             None => ServerHello::Welcome(Welcome {
-                protocol: 1,
+                protocol: kv_client::protocol::ProtocolRange::OURS.newest,
                 cluster_id: Some(*cluster_id),
                 node_id: node as u64 + 1,
                 name: format!("n{node}"),

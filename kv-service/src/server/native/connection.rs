@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use kv_client::command::UserId;
-use kv_client::internal::{LONG_REPLY_LIMITS, frame_limits};
+use kv_client::internal::LONG_REPLY_LIMITS;
 use kv_client::protocol::SIGN_OF_LIFE;
 use raft_net::connector::{BoxStream, write_some};
 use raft_net::frame::{FrameDecoder, FrameLimits, HEADER_BYTES, WriteBuffer};
@@ -81,8 +81,7 @@ impl Connection {
         let now = Instant::now();
         let partial_frame_use =
             if context.service.needs_login(caller.user) { Use::Anonymous } else { Use::Expected };
-        let (limits, max_frame_bytes) =
-            request_frame_limits(context.service.parts().request_limits, protocol);
+        let (limits, max_frame_bytes) = request_frame_limits(context.service.parts().request_limits);
         decoder.set_limits(limits);
         let admission = Admission::new(Arc::clone(&client.memory), partial_frame_use, max_frame_bytes);
         Self {
@@ -285,9 +284,9 @@ impl View {
 }
 
 /// Returns the request frame limits and the maximum frame length, raised if needed to fit `--max-request-bytes`.
-fn request_frame_limits(limits: RequestLimits, protocol: u16) -> (FrameLimits, usize) {
+fn request_frame_limits(limits: RequestLimits) -> (FrameLimits, usize) {
     let extra_bytes = limits.message_bytes().saturating_sub(MAX_REQUEST_FRAME_BYTES);
-    let head_bytes = frame_limits(protocol).head_bytes;
+    let head_bytes = LONG_REPLY_LIMITS.head_bytes;
     let tail_bytes = REQUEST_FRAME_LIMITS.tail_bytes + extra_bytes as u32;
     (FrameLimits { head_bytes, tail_bytes }, HEADER_BYTES + head_bytes as usize + tail_bytes as usize)
 }

@@ -10,13 +10,11 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 
-use bytes::{Buf, Bytes};
+use bytes::Buf;
 use futures_util::future::BoxFuture;
-use kv_client::command::{CommandError, Field};
-use kv_client::internal::frame_limits;
-use kv_client::protocol::{Answer, BadRequest, Refusal, Reply};
+use kv_client::internal::LONG_REPLY_LIMITS;
+use kv_client::protocol::{Refusal, Reply};
 use parking_lot::{Mutex, MutexGuard};
-use raft_net::frame::FrameLimits;
 use raft_net::frame::WriteBuffer;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -37,8 +35,6 @@ pub(crate) struct Outbox {
 struct State {
     waiting: Waiting,
     frames: WriteBuffer,
-    /// The longest frame that the client reads.
-    limits: FrameLimits,
     protocol: u16,
     /// The memory reserved for `frames`.
     memory: Share,
@@ -62,17 +58,9 @@ pub(crate) struct View {
 impl Outbox {
     pub(crate) fn new(client: Arc<Client>, protocol: u16) -> Self {
         let memory = client.memory.charge(Use::Unread, 0);
-        let limits = frame_limits(protocol);
-        let frames = WriteBuffer::new(limits);
-        let state = State {
-            waiting: Waiting::default(),
-            frames,
-            limits,
-            protocol,
-            memory,
-            head: Vec::new(),
-            broken: false,
-        };
+        let frames = WriteBuffer::new(LONG_REPLY_LIMITS);
+        let state =
+            State { waiting: Waiting::default(), frames, protocol, memory, head: Vec::new(), broken: false };
         Self { client, state: Mutex::new(state), filled: Notify::new() }
     }
 
@@ -122,7 +110,7 @@ impl Outbox {
     pub(crate) fn close(&self) {
         let mut state = self.state();
         state.waiting.clear();
-        state.frames = WriteBuffer::new(state.limits);
+        state.frames = WriteBuffer::new(LONG_REPLY_LIMITS);
         state.memory.resize(0);
     }
 }
@@ -168,12 +156,7 @@ impl State {
     }
 
     fn push(&mut self, id: u64, response: ServiceResponse) {
-        let ServiceResponse { revision, term, index, mut result, mut data } = response;
-        if let Some(error) =
-            result.as_ref().ok().and_then(|answer| oversize_error(answer, &data, self.limits))
-        {
-            (result, data) = (Err(Refusal::BadRequest(BadRequest::Command(error))), Bytes::new());
-        }
+        let ServiceResponse { revision, term, index, mut result, data } = response;
         if self.protocol < 3 && matches!(result, Err(Refusal::RoleFull { .. } | Refusal::RoleTooFast { .. }))
         {
             result = Err(Refusal::NoRoom);
@@ -181,8 +164,6 @@ impl State {
         self.head.clear();
         postcard::serialize_with_flavor(&Reply { id, revision, term, index, result }, &mut self.head)
             .expect("plain data written to memory cannot fail");
-        // The buffer is swapped with the connection's, which may have different limits.
-        self.frames.set_limits(self.limits);
         if let Err(error) = self.frames.push(&self.head, [&data]) {
             tracing::error!(%error, "a response exceeds the protocol's size limit; closing the connection");
             self.broken = true;
@@ -192,36 +173,17 @@ impl State {
     }
 }
 
-/// Returns an error if a value or key in the response to a read does not fit in a frame. This happens only for data
-/// that was written with the larger `Limits::WIDE`.
-fn oversize_error(answer: &Answer, data: &[u8], limits: FrameLimits) -> Option<CommandError> {
-    /// Upper bound on the size of the head's other fields.
-    const OTHER_FIELDS_BYTES: u32 = 128;
-    let check = |field, bytes: &[u8], most: u32| {
-        let (found, most) = (bytes.len() as u64, u64::from(most));
-        (found > most).then_some(CommandError::Limit { field, found, least: 0, most })
-    };
-    let value = || check(Field::Value, data, limits.tail_bytes);
-    match answer {
-        Answer::Value(_) | Answer::Page { .. } => value(),
-        Answer::Changes { after, .. } => {
-            value().or_else(|| check(Field::After, after, limits.head_bytes - OTHER_FIELDS_BYTES))
-        }
-        _ => None,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
     use kv_client::FRAME_LIMITS;
-    use kv_client::protocol::Reason;
+    use kv_client::protocol::{Answer, ProtocolRange, Reason};
 
     use super::*;
 
     fn outbox() -> Outbox {
-        Outbox::new(Client::new(&crate::service::Budget::new(256 << 20), None), 1)
+        Outbox::new(Client::new(&crate::service::Budget::new(256 << 20), None), ProtocolRange::OURS.newest)
     }
 
     fn response(length: usize) -> ServiceResponse {
@@ -268,12 +230,12 @@ mod tests {
     }
 
     #[test]
-    fn an_oversized_response_becomes_an_error_or_closes_the_connection() {
+    fn an_oversized_response_closes_the_connection() {
         let outbox = outbox();
-        let long = response(FRAME_LIMITS.tail_bytes as usize + 1);
-        outbox.respond_now(1, long.clone());
-        assert!((1..100).contains(&drain_bytes(&outbox)), "an error replaces the oversized value");
-        outbox.respond_now(1, ServiceResponse { result: Ok(Answer::Access), ..long });
+        let longest = LONG_REPLY_LIMITS.tail_bytes as usize;
+        outbox.respond_now(1, response(longest));
+        assert!(drain_bytes(&outbox) > longest);
+        outbox.respond_now(1, response(longest + 1));
         assert!(!outbox.take_frames(&mut WriteBuffer::new(FRAME_LIMITS), &mut Share::none()));
     }
 
