@@ -2,11 +2,10 @@
 
 use std::io::{self, Write};
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
 use futures_util::FutureExt;
 use futures_util::future::select_ok;
-use hyper::StatusCode;
 use indicatif::HumanBytes;
 use kv_client::internal::escape::{printable, printable_json};
 use kv_client::{Cause, Client, Error};
@@ -15,7 +14,7 @@ use serde_json::Value;
 use crate::clients::connector;
 use crate::format::{self, Format};
 use crate::options::Global;
-use crate::pages::{self, Refused};
+use crate::pages;
 
 #[derive(Debug, Args)]
 pub(crate) struct TopArgs {
@@ -75,21 +74,10 @@ async fn fetch_report(client: &Client, global: &Global, limit: u8) -> Result<Val
             serde_json::from_slice(&pages::read_body(response).await?)
                 .context("the node's report is not valid JSON")
         };
-        let error = match report.await {
+        match report.await {
             Ok(report) => return Ok(report),
-            Err(error)
-                if error
-                    .downcast_ref()
-                    .is_some_and(|refused: &Refused| refused.status == StatusCode::NOT_FOUND) =>
-            {
-                anyhow!(
-                    "the node runs an older release of kvd, which has no client statistics: upgrade it, or ask \
-                     another node"
-                )
-            }
-            Err(error) => error,
-        };
-        first_error.get_or_insert(error.context(endpoint.clone()));
+            Err(error) => _ = first_error.get_or_insert(error.context(endpoint.clone())),
+        }
     }
     Err(first_error.context("no endpoint was given")?)
 }
