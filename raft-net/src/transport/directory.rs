@@ -166,9 +166,8 @@ impl Directory {
             return None;
         }
         let cluster_id = body.cluster_id?;
-        // If `join` has exactly one entry, that is the peer's alternate address. Ignore a longer list: older releases
-        // send their whole join list, which includes other nodes' addresses.
-        let extra = if let [only] = &body.join[..] { Some(only) } else { None };
+        // Outside a greeting, `join` has at most one entry: the peer's alternate address.
+        let extra = body.join.first();
         // Ignore the alternate address if it equals this node's own. That happens when both nodes use the default
         // loopback address.
         let extra = extra.filter(|address| **address != self.local.peer_address);
