@@ -15,6 +15,8 @@ mod algorithms;
 mod cert_error;
 mod client_certs;
 pub(crate) mod expiries;
+#[cfg(feature = "tls-fallback")]
+mod fallback;
 mod files;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
@@ -34,6 +36,8 @@ mod signatures;
 pub(crate) mod small_file;
 mod source_address;
 mod trust_store;
+#[cfg(any(test, not(feature = "tls-fallback")))]
+mod unconstrained;
 mod verifier;
 mod watched;
 mod x509;

@@ -57,6 +57,12 @@ pub(super) enum Reason {
     PathLength { found: usize, most: u64 },
     #[error("has a name that a CA in its chain does not permit: reissue it with permitted names")]
     NameConstraint,
+    #[cfg(any(test, not(feature = "tls-fallback")))]
+    #[error(
+        "has a chain with name or policy constraints that this build cannot validate: enable the feature \
+         tls-fallback of raft-net, or reissue it with basicConstraints=CA:FALSE from a CA without policy constraints"
+    )]
+    NeedsFallback,
     #[error("lacks the extended key usage {0}: reissue it with extendedKeyUsage=serverAuth,clientAuth")]
     Purpose(Purpose),
     #[error("has the unsupported critical extension {0}: reissue it without that extension")]

@@ -45,6 +45,7 @@ pub(super) struct Certificate {
     purposes: Vec<Any>,
     /// The subject alternative names. Undecodable names are omitted, because they cannot identify a client.
     names: Vec<GeneralName>,
+    #[cfg(feature = "tls-fallback")]
     pub(super) has_undecodable_name: bool,
 }
 
@@ -84,6 +85,7 @@ impl Certificate {
                 constraints: extension(&fields)?,
                 key_usage: extension(&fields)?,
                 purposes: extension_items(&fields, rfc5280::ID_CE_EXT_KEY_USAGE)?,
+                #[cfg(feature = "tls-fallback")]
                 has_undecodable_name: names.len() < listed.len(),
                 names,
                 decodable,
@@ -219,6 +221,7 @@ impl Certificate {
     }
 
     /// Whether the certificate has an alternative name of the same kind as `other`.
+    #[cfg(feature = "tls-fallback")]
     pub(super) fn has_name_of_same_kind(&self, other: &GeneralName) -> bool {
         self.names.iter().any(|name| name.tag() == other.tag())
     }
