@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use raft_net::connector::UNIX_PREFIX;
-use raft_net::internal::without_login;
+use raft_net::internal::{bare_host, split_host_port, without_login};
 
 /// An address in the form `host:port` or `unix://path`. Addresses are compared as strings.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -77,9 +77,8 @@ impl Address {
     /// Returns the host without brackets or an IPv6 zone, and the port.
     #[doc(hidden)]
     pub fn parts(&self) -> (&str, &str) {
-        let (host, port) = self.0.rsplit_once(':').unwrap_or_default();
-        let host = host.trim_matches(['[', ']']);
-        (host.split_once('%').map_or(host, |(ip, _zone)| ip), port)
+        let (host, port) = split_host_port(&self.0).unwrap_or_default();
+        (bare_host(host), port)
     }
 }
 
@@ -103,7 +102,7 @@ impl FromStr for Address {
             return Ok(Self(text.to_owned()));
         }
         let invalid = || AddressError { found: without_login(text).into_owned() };
-        let (host, port) = text.rsplit_once(':').ok_or_else(invalid)?;
+        let (host, port) = split_host_port(text).ok_or_else(invalid)?;
         let bare_v6 = host.contains(':') && !(host.starts_with('[') && host.ends_with(']'));
         let blank = host.is_empty() || text.contains(char::is_whitespace);
         match port.parse::<u16>() {

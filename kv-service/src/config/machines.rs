@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use raft_net::connector::socket_addresses;
-use raft_net::internal::without_login;
+use raft_net::internal::{join_host_port, without_login};
 
 use super::settings::{DEFAULT_CLIENT, DEFAULT_NAME, DEFAULT_PEER};
 use super::{Address, ConfigError, Settings};
@@ -69,11 +69,7 @@ fn split_zone(host: &str) -> (&str, &str) {
 }
 
 fn resolve(host: &str) -> Vec<SocketAddr> {
-    socket_addresses(&join_host_and_port(host, "0")).unwrap_or_default()
-}
-
-fn join_host_and_port(host: &str, port: &str) -> String {
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    socket_addresses(&join_host_port(host, "0")).unwrap_or_default()
 }
 
 /// Returns the listed host that is this machine, or else the address from which this machine reaches the list.
@@ -130,7 +126,7 @@ fn wildcard(machines: &[Machine<'_>]) -> IpAddr {
 /// Keeps the port, and replaces the host.
 pub(super) fn with_host(address: &Address, host: &str) -> Address {
     let (_, port) = address.parts();
-    Address::unchecked(join_host_and_port(host, port))
+    Address::unchecked(join_host_port(host, port))
 }
 
 #[cfg(test)]

@@ -2,6 +2,8 @@
 
 use std::net::SocketAddr;
 
+use raft_net::internal::{join_host_port, split_host_port};
+
 use super::{Address, Config, Url};
 
 /// A socket on which the node listens.
@@ -17,8 +19,8 @@ pub(crate) struct Socket {
 
 /// Replaces port 0 in `address` with `number`. Returns `None` if `address` does not use port 0.
 pub(super) fn with_port(address: &Address, number: u16) -> Option<Address> {
-    let (host, port) = address.as_str().rsplit_once(':').filter(|_| address.socket_path().is_none())?;
-    (port.parse() == Ok(0_u16)).then(|| Address::unchecked(format!("{host}:{number}")))
+    let (host, port) = split_host_port(address.as_str()).filter(|_| address.socket_path().is_none())?;
+    (port.parse() == Ok(0_u16)).then(|| Address::unchecked(join_host_port(host, number)))
 }
 
 /// Replaces port 0 in every address with the port of the best-matching socket.

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use hyper::header::HeaderMap;
 use hyper::{Response, StatusCode};
 use kv_client::internal::browsing::TOOL_HEADER;
+use raft_net::internal::split_host_port;
 
 use crate::server::rpc::Api;
 use crate::server::rpc::policy::host;
@@ -41,7 +42,7 @@ fn is_trusted_host(api: &Api, host: &str) -> bool {
     let service = &api.service;
     let urls = service.parts().advertised.client.for_member(&service.local().client_address);
     let is_advertised = |url: &String| {
-        let name = url.split_once("://").and_then(|(_, address)| address.rsplit_once(':'));
+        let name = url.split_once("://").and_then(|(_, address)| split_host_port(address));
         name.is_some_and(|(name, _port)| name.eq_ignore_ascii_case(host))
     };
     host.parse::<IpAddr>().is_ok()

@@ -3,6 +3,7 @@
 use hyper::header::{HOST, HeaderMap, HeaderValue, ORIGIN};
 use kv_client::internal::browsing::TOOL_HEADER;
 use raft_net::connector::Access;
+use raft_net::internal::without_port;
 
 use super::tokens::Tokens;
 use crate::config::PolicyConfig;
@@ -47,8 +48,7 @@ impl Policy {
 /// The `Host` header, without the port and without the brackets around an IPv6 address.
 pub(crate) fn host(headers: &HeaderMap) -> &str {
     let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-    let host = host.rsplit_once(':').filter(|_| !host.ends_with(']')).map_or(host, |(host, _port)| host);
-    host.trim_matches(['[', ']'])
+    without_port(host).trim_matches(['[', ']'])
 }
 
 fn is_listed(list: &[String], name: &str) -> bool {
