@@ -3,8 +3,7 @@
 use kv_client::internal::escape::{shell_operand, shell_word};
 use raft_net::Local;
 
-use crate::node::bootstrap::Reason;
-use crate::node::remedies::RemedyTexts;
+use crate::node::bootstrap::{Reason, RemedyTexts};
 
 /// The remedy for a node of the old cluster after `kvd recover` has created a new cluster from another node.
 /// Error messages append this text to their description of the problem.

@@ -55,14 +55,16 @@ use rand::rngs::SysRng;
 use rustix::io::Errno;
 use tokio::task::spawn_blocking;
 
-use super::remedies::AWAIT_SNAPSHOT;
-
 pub use error::DataDirError;
 pub use error::is_data_loss;
 pub use format::{FORMAT, recorded_formats};
 pub use recoveries::{FlagMarker, superseded_file};
 pub use side_files::SideFiles;
 pub use small_files::{SmallFile, Transition};
+
+/// The remedy for a running node that has lost its snapshot.
+pub const AWAIT_SNAPSHOT: &str = "the node serves no data until the leader has sent a new snapshot. If there is no other member that can \
+     become leader, put back the snapshot file, or restore a backup";
 
 pub const LOCK: &str = "LOCK";
 pub const LOG: &str = "log";

@@ -1,3 +1,5 @@
+//! The layer that `kv-service-replica` and the server share.
+//!
 #![doc = include_str!("../README.md")]
 #![expect(
     missing_docs,
@@ -24,7 +26,6 @@ pub mod promise;
 pub mod proposals;
 pub mod reconfiguration;
 pub mod recovery_check;
-pub mod remedies;
 pub mod watched;
 pub mod wiring;
 

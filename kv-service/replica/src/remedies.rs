@@ -1,6 +1,6 @@
 //! The advice in a replica's messages, which names the library's options and methods.
 
-use kv_service_node::remedies::RemedyTexts;
+use kv_service_node::bootstrap::RemedyTexts;
 
 const REPLACE: &str = "call replace_member on a member";
 

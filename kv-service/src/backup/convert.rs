@@ -1,7 +1,6 @@
 //! `kvd snapshot convert`: writes a backup to a new file in kvd's or etcd's format.
 
 use std::fmt;
-use std::fs::{self, File};
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::path::Path;
 

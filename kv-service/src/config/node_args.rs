@@ -11,7 +11,7 @@ use super::cli::FileArg;
 use super::sources::Sources;
 use super::time::{self, Time};
 use super::{Config, ConfigError, RestoreArgs, Settings, effective, etcd, memory};
-use crate::node::remedies::RemedyTexts;
+use crate::node::bootstrap::RemedyTexts;
 use crate::remedies;
 
 #[derive(Debug, Args)]

@@ -10,8 +10,8 @@ use super::StartError;
 use super::recovery::RecoverError;
 use crate::backup::{BackupError, salvage};
 use crate::layout::Contents;
+use crate::node::bootstrap::RemedyTexts;
 use crate::node::data_dir::DataDirError;
-use crate::node::remedies::RemedyTexts;
 
 /// The reason why a node failed to start or stopped unexpectedly.
 #[derive(Debug, thiserror::Error)]
@@ -91,7 +91,7 @@ fn with_remedies(error: &(dyn Error + 'static), remedies: &'static RemedyTexts) 
 }
 
 fn explain_directory(error: &DataDirError, remedies: &RemedyTexts) -> String {
-    let text = error.explain(remedies);
+    let text = error.explain(remedies.list_setting);
     match error {
         DataDirError::Io { .. } | DataDirError::InUse { .. } => {
             format!("{text} (--dir sets the data directory)")

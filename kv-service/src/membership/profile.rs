@@ -4,8 +4,8 @@ use raft_net::Local;
 
 use super::roster::{Applicant, Port};
 use crate::config::MembershipConfig;
+use crate::node::bootstrap::RemedyTexts;
 use crate::node::bootstrap::{Rules, Statement};
-use crate::node::remedies::RemedyTexts;
 use crate::remedies;
 use crate::{CLUSTER_VERSION, INITIAL_CLUSTER_VERSION};
 

@@ -105,6 +105,10 @@ impl Sorted {
         self.versions.len()
     }
 
+    pub const fn is_empty(&self) -> bool {
+        self.versions.is_empty()
+    }
+
     /// Whether more keys match the query.
     pub const fn has_more(&self) -> bool {
         self.more

@@ -67,6 +67,9 @@ pub(crate) fn documents(tree: &Tree) -> Vec<Finding> {
         .collect()
 }
 
+/// The directories of the crates that are one layer each. Their files extend one type, and so may use each other.
+pub(super) const SINGLE_LAYERS: [&str; 2] = ["kv-service/replica", "kv-service/store"];
+
 /// Checks that ARCHITECTURE.md has a section for each crate, with a table that assigns each of the crate's top-level
 /// modules and binaries to a layer.
 pub(crate) fn architecture(tree: &Tree) -> Vec<Finding> {
@@ -77,6 +80,9 @@ pub(crate) fn architecture(tree: &Tree) -> Vec<Finding> {
         let section = section(&file.text, &package.name);
         if section.is_empty() {
             findings.push(Finding::new(path, 1, format!("has no section for {}; add one", package.name)));
+            continue;
+        }
+        if SINGLE_LAYERS.contains(&package.directory().as_str()) {
             continue;
         }
         for (module, source) in modules(tree, &package.directory()) {

@@ -1,11 +1,11 @@
 //! Checks the imports between a crate's modules: they follow the layers in ARCHITECTURE.md, and form no cycle.
 //!
-//! Cycles between top-level modules are always forbidden. A cycle between nested sibling modules is forbidden only if at
-//! least two of them are directories (have submodules). A module and its parent may always use each other.
+//! Cycles between layers, which are top-level modules, are always forbidden. A cycle inside a layer is forbidden only if at
+//! least two of its modules are directories (have submodules). A module and its parent may always use each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::documents::layers;
+use super::documents::{SINGLE_LAYERS, layers};
 use super::tokens::NamePath;
 use super::{Finding, Tree};
 
@@ -55,7 +55,8 @@ fn cycles(tree: &Tree, root: &str) -> Vec<Finding> {
     // A cycle is forbidden if it contains two directories, or two top-level modules.
     let is_directory =
         |module: &Module| modules.iter().any(|other| other.len() > module.len() && other.starts_with(module));
-    let is_checked = |module: &Module| is_directory(module) || module.len() == 1;
+    let has_layers = !SINGLE_LAYERS.contains(&root.trim_end_matches("/src/"));
+    let is_checked = |module: &Module| is_directory(module) || (has_layers && module.len() == 1);
     let checked: BTreeSet<&Module> =
         imports.keys().map(|(from, _)| from).filter(|from| is_checked(from)).collect();
     let mut findings = Vec::new();

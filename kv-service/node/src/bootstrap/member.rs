@@ -19,8 +19,8 @@ use super::reason::Objection;
 use super::rules::Rules;
 use super::survivors::{mark_superseded, outlived_clusters};
 use crate::StartError;
+use crate::bootstrap::remedies::RemedyTexts;
 use crate::data_dir::{DataDirectory, FlagMarker};
-use crate::remedies::RemedyTexts;
 
 /// Timeout for [`precheck`]. Giving up is safe, because [`resume`] repeats the checks.
 const PRECHECK_TIMEOUT: Duration = Duration::from_millis(500);

@@ -8,8 +8,8 @@ use raft_net::handshake::{NodeLabel, Refusal};
 
 use super::introduction::{Introduction, Statement};
 use crate::StartError;
+use crate::bootstrap::remedies::{PUT_BACK_DIRECTORY, RemedyTexts};
 use crate::data_dir::superseded_file;
-use crate::remedies::{PUT_BACK_DIRECTORY, RemedyTexts};
 
 /// Why a node is not serving requests yet.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -20,8 +20,8 @@ use super::decision::survivor;
 use super::introduction::Introduction;
 use super::reason::{Survivor, SurvivorKind, second_cluster_message, superseded_message, yielded_message};
 use crate::StartError;
+use crate::bootstrap::remedies::RemedyTexts;
 use crate::data_dir::{DataDirectory, FlagMarker, SideFiles, SmallFile};
-use crate::remedies::RemedyTexts;
 
 /// How often to probe disconnected members.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);

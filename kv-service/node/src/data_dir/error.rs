@@ -8,8 +8,6 @@ use raft_core::error::RECOVERY_ADVICE;
 use raft_core::types::EntryId;
 use raft_snapshot::FileError;
 
-use crate::remedies::RemedyTexts;
-
 /// The reason why a data directory cannot be used. The directory and its lock file may have been created, but nothing
 /// else was changed.
 #[derive(Debug, thiserror::Error)]
@@ -105,10 +103,10 @@ impl DataDirError {
     }
 
     /// Returns the message for a program that appends its own advice about [corruption](Self::is_corruption).
-    pub fn explain(&self, remedies: &RemedyTexts) -> String {
+    pub fn explain(&self, list_setting: &str) -> String {
         match self {
             Self::SnapshotLost { path, base, whole, damaged } => {
-                Self::without_advice(lost_snapshot(path, *base, *whole, damaged, remedies.list_setting))
+                Self::without_advice(lost_snapshot(path, *base, *whole, damaged, list_setting))
             }
             _ if self.is_corruption() => Self::without_advice(self),
             _ => self.to_string(),

@@ -126,6 +126,8 @@ fn read_array<const N: usize>(file: &mut File) -> io::Result<[u8; N]> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use raft_core::types::{LogIndex, Term};
 
     use super::*;

@@ -2,8 +2,9 @@
 
 use kv_client::protocol::{NodeProblem, Severity};
 
+use crate::node::bootstrap::RemedyTexts;
+use crate::node::data_dir::AWAIT_SNAPSHOT;
 use crate::node::health::{Problem, ProblemKind};
-use crate::node::remedies::{AWAIT_SNAPSHOT, RemedyTexts};
 use crate::service::Service;
 
 /// The start of the problem of a node that can never vote again.

@@ -11,7 +11,7 @@ fn revision(store: &Store) -> u64 {
 }
 
 fn meta(store: &Store, key: &[u8]) -> KeyMeta {
-    store.get(key).unwrap().meta
+    store.get(key).expect("the key exists").meta
 }
 
 const DONE: Outcome = Outcome::Ran { succeeded: true, dropped: false };
@@ -25,7 +25,7 @@ fn run(store: &mut Store, transaction: Transaction<'_>) -> TransactionResult {
     else {
         panic!("{applied:?}")
     };
-    TransactionResult::decode(transaction, succeeded, &applied.results).unwrap()
+    TransactionResult::decode(transaction, succeeded, &applied.results).expect("the results are valid")
 }
 
 fn run_one(store: &mut Store, operation: Operation<'_>) -> OperationResult {

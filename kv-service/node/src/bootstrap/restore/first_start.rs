@@ -13,10 +13,10 @@ use crate::StartError;
 use crate::bootstrap::contacts::GREETING_INTERVAL;
 use crate::bootstrap::decision::LONE_FOUNDER_WAIT;
 use crate::bootstrap::introduction::Introduction;
+use crate::bootstrap::remedies::RemedyTexts;
 use crate::bootstrap::survivors::Superseded;
 use crate::bootstrap::{WaitLogger, WaitReasonSender};
 use crate::data_dir::DataDirectory;
-use crate::remedies::RemedyTexts;
 
 impl Lookout {
     /// Returns when the node may start, which is at once unless its restore is pending. Fails if the restore must yield.

@@ -16,10 +16,10 @@ use super::rivals::{Answer, Lookout, Place, Survey, Verdict};
 use crate::bootstrap::contacts::GREETING_INTERVAL;
 use crate::bootstrap::introduction::Introduction;
 use crate::bootstrap::reason::{Reason, second_restore_message};
+use crate::bootstrap::remedies::RemedyTexts;
 use crate::bootstrap::survivors::{POLL_INTERVAL, SecondCluster, Superseded};
 use crate::bootstrap::{WaitLogger, WaitReasonSender};
 use crate::data_dir::{SideFiles, SmallFile};
-use crate::remedies::RemedyTexts;
 
 /// The pause between two looks while the first write waits for the other members to record it.
 const WRITE_POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -3,7 +3,7 @@
 //! The node knows what has gone wrong, but not how its reader corrects it: one reader edits a flag and runs a command,
 //! another calls a method. Each program that runs a node therefore supplies its own [`RemedyTexts`].
 
-use super::bootstrap::Reason;
+use super::Reason;
 
 /// The remedy for a missing data directory. Restoring an older copy of the directory is dangerous: the
 /// node could vote twice in one term, and would lack entries that it has acknowledged. The error
@@ -11,10 +11,6 @@ use super::bootstrap::Reason;
 pub(crate) const PUT_BACK_DIRECTORY: &str = "\
     put back this directory in its latest state, never an older copy, which lacks votes and acknowledged writes. \
     Otherwise,";
-
-/// The remedy for a running node that has lost its snapshot.
-pub const AWAIT_SNAPSHOT: &str = "the node serves no data until the leader has sent a new snapshot. If there is no other member that can \
-     become leader, put back the snapshot file, or restore a backup";
 
 /// The setting names, commands and recovery steps to quote in error messages.
 #[derive(Clone, Copy)]
