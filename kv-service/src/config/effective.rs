@@ -6,7 +6,7 @@ use kv_client::internal::input::arguments::innermost;
 use raft_net::internal::is_inline_pem;
 
 use super::file::Kind;
-use super::metadata::implicit_default;
+use super::metadata::ImplicitDefault;
 use super::sources::Sources;
 use super::{Address, Config, Settings, ThreadsConfig, memory, values};
 use crate::memory::Limit;
@@ -47,8 +47,8 @@ fn render_setting(setting: &Arg, sources: &Sources, settings: &Settings, config:
         with_origin(format!("{name} = {}", toml(values)), &sources.origin(setting))
     } else if let Some(values) = config.and_then(|config| derived_values(name, config)) {
         with_origin(format!("# {name} = {}", toml(values)), "derived from other settings")
-    } else if let Some(value) = implicit_default(name) {
-        with_origin(format!("# {name} = {}", toml(vec![value])), "default")
+    } else if let Some(ImplicitDefault(value)) = setting.get() {
+        with_origin(format!("# {name} = {}", toml(vec![value.clone()])), "default")
     } else if name == "client-threads" {
         let threads = ThreadsConfig::resolve(settings, memory::limit(settings));
         let origin = if threads.shares_consensus_thread {

@@ -1,84 +1,58 @@
-//! What the attributes in `settings` cannot say about a setting.
+//! What `clap` has no attribute for. A field in `settings` attaches these values to its flag with `#[arg(add = …)]`, and
+//! [`Arg::get`] reads them back.
 
 use std::time::Duration;
 
-use humantime::format_duration;
+use clap::Arg;
+use clap::builder::ArgExt;
 
-use super::RequestLimits;
-use crate::limits::DEFAULT_CALLS_PER_CONNECTION;
-use crate::limits::top::DEFAULT_SLOW_REQUEST_TIME;
-use crate::limits::watches::DEFAULT_PROGRESS_INTERVAL;
+pub(super) const KIB: u64 = 1 << 10;
+pub(super) const MIB: u64 = 1 << 20;
+pub(super) const GIB: u64 = 1 << 30;
 
-/// Three days, so that a mistake made on Friday evening can still be undone on Monday.
-pub(super) const DEFAULT_BACKUP_RETENTION: Duration = Duration::from_hours(72);
+pub(super) const MILLISECOND: Duration = Duration::from_millis(1);
+pub(super) const SECOND: Duration = Duration::from_secs(1);
+pub(super) const MINUTE: Duration = Duration::from_mins(1);
+pub(super) const HOUR: Duration = Duration::from_hours(1);
 
-const KIB: u64 = 1 << 10;
-const MIB: u64 = 1 << 20;
-const GIB: u64 = 1 << 30;
+/// The values that an operator may well mean, as a number of bytes or a [`Duration`]. A value outside this range probably
+/// has the wrong unit, so it gets a warning that suggests the unit that comes closest to `typical`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Plausible<T> {
+    pub(super) min: T,
+    pub(super) typical: T,
+    pub(super) max: T,
+}
 
-/// The minimum, typical and maximum plausible value of each size setting, in bytes.
-pub(super) const PLAUSIBLE_SIZES: &[(&str, u64, u64, u64)] = &[
-    ("memory_limit", 128 * MIB, 16 * GIB, 16384 * GIB),
-    ("max_request_bytes", KIB, 2 * MIB, 10 * MIB),
-    ("quota", MIB, 8 * GIB, 2048 * GIB),
-    ("request_memory", 4 * MIB, 256 * MIB, 32 * GIB),
-    ("history_size", 64 * KIB, 256 * MIB, 128 * GIB),
-    ("snapshot_bytes", 64 * KIB, 256 * MIB, 32 * GIB),
-    ("log_segment", 64 * KIB, 64 * MIB, 4 * GIB),
-];
+impl ArgExt for Plausible<u64> {}
+impl ArgExt for Plausible<Duration> {}
 
-/// The minimum, typical and maximum plausible value of each duration setting.
-pub(super) const PLAUSIBLE_DURATIONS: &[(&str, Duration, Duration, Duration)] = &[
-    ("backup_retention", Duration::from_mins(10), Duration::from_hours(72), Duration::MAX),
-    ("token_ttl", Duration::from_secs(1), Duration::from_mins(5), Duration::from_hours(30 * 24)),
-    ("watch_progress_interval", Duration::from_millis(100), Duration::from_mins(1), Duration::from_hours(24)),
-    ("slow_request", Duration::from_millis(1), Duration::from_millis(500), Duration::from_hours(1)),
-    ("election_timeout", Duration::from_millis(20), Duration::from_millis(500), Duration::from_mins(1)),
-    ("heartbeat", Duration::from_millis(2), Duration::from_millis(100), Duration::from_secs(30)),
-    ("request_timeout", Duration::from_millis(100), Duration::from_secs(10), Duration::from_hours(1)),
-    ("history_age", Duration::from_secs(1), Duration::from_hours(1), Duration::MAX),
-];
+/// The value that `kvd config` shows for a setting that stays `None` or empty when unset, because its consumer applies
+/// the default.
+#[derive(Clone, Debug)]
+pub(super) struct ImplicitDefault(pub(super) String);
 
-/// Settings whose `KV_…` variables still apply under `kvd etcd`, because they have no etcd equivalent. Other `KV_…`
-/// variables are ignored: `KV_TLS_CERT`, for example, may be intended for `kvctl`.
-pub(super) const TUNING: &[&str] = &[
-    "backup-retention",
-    "backup-to",
-    "client-threads",
-    "create-at-once",
-    "discard-v2-keys",
-    "history-size",
-    "initial-root-hash",
-    "lease-drift",
-    "log",
-    "log-page-cache",
-    "log-retain",
-    "log-rotation",
-    "log-segment",
-    "log-to",
-    "max-clients",
-    "memory-limit",
-    "others-are-lost",
-    "preferred-leader",
-    "request-memory",
-    "request-timeout",
-    "slow-request",
-    "snapshot-bytes",
-    "snapshot-every",
-    "upgrade-trial",
-];
+impl ArgExt for ImplicitDefault {}
 
-/// The defaults of settings that are `None` or empty when unset.
-pub(super) fn implicit_default(name: &str) -> Option<String> {
-    Some(match name {
-        "backup-retention" => format_duration(DEFAULT_BACKUP_RETENTION).to_string(),
-        "log-to" => "stderr".to_owned(),
-        "max-concurrent-streams" => DEFAULT_CALLS_PER_CONNECTION.to_string(),
-        "max-txn-ops" => RequestLimits::default().txn_ops().to_string(),
-        "slow-request" => format_duration(DEFAULT_SLOW_REQUEST_TIME).to_string(),
-        "tls-max-version" => "TLS1.3".to_owned(),
-        "tls-min-version" => "TLS1.2".to_owned(),
-        "watch-progress-interval" => format_duration(DEFAULT_PROGRESS_INTERVAL).to_string(),
-        _ => return None,
-    })
+/// What `kvd etcd` does if a setting's `KV_…` environment variable is set. That command is configured in etcd's terms, and
+/// the variable may be meant for another command, so most variables have no effect.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum UnderEtcd {
+    /// Ignores the variable with a warning.
+    #[default]
+    Warn,
+    /// Ignores the variable silently, because the container image sets it, or because `kvctl` reads `KV_TLS_…` too.
+    Ignore,
+    /// Applies the variable, because etcd has no equivalent setting.
+    Apply,
+    /// Refuses to start, because ignoring the variable would leave a port less protected than intended.
+    Refuse,
+}
+
+impl ArgExt for UnderEtcd {}
+
+impl UnderEtcd {
+    pub(super) fn of(setting: &Arg) -> Self {
+        setting.get().copied().unwrap_or_default()
+    }
 }

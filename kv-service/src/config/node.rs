@@ -14,7 +14,7 @@ use raft_core::Lease;
 use raft_core::driver::SnapshotPolicy;
 use raft_log::LogOptions;
 
-use super::metadata::DEFAULT_BACKUP_RETENTION;
+use super::settings::DEFAULT_BACKUP_RETENTION;
 use super::{Address, ConfigError, RequestLimits, Settings, Url};
 use crate::layout;
 use crate::limits::top::DEFAULT_SLOW_REQUEST_TIME;

@@ -14,7 +14,7 @@ use kv_client::internal::input::arguments::{innermost, printable_error, with_hin
 
 use super::etcd::{self, Translation};
 use super::file::ConfigFile;
-use super::metadata::TUNING;
+use super::metadata::UnderEtcd;
 use super::node_args::Purpose;
 use super::{Cli, Command, Settings, Setup, SnapshotCommand, plausibility, usage_error, values};
 
@@ -85,8 +85,8 @@ impl CommandLine {
 
     /// Parses translated etcd settings as flags of `subcommand`.
     pub(super) fn from_translation(subcommand: &str, translation: Translation) -> Result<Self, clap::Error> {
-        let restrict_env = |setting: Arg| match setting.get_long() {
-            Some(name) if TUNING.contains(&name) => setting,
+        let restrict_env = |setting: Arg| match UnderEtcd::of(&setting) {
+            UnderEtcd::Apply => setting,
             _ => setting.env(None::<&'static str>),
         };
         let cli =

@@ -23,17 +23,13 @@ use std::path::Path;
 use clap::error::ErrorKind;
 use kv_client::internal::escape::printable;
 
-use super::metadata::TUNING;
+use super::metadata::UnderEtcd;
 use super::{RollbackConfig, Settings};
 use flag_values::FlagValues;
 pub(super) use translation::Translation;
 
 /// The etcd version that `--version` prints. Matches the version that the API reports.
 const VERSION: &str = "3.6.0";
-
-/// `kvd etcd` warns about the `KV_…` environment variables that it ignores. These settings are exempt, because the
-/// container image sets their variables. `KV_TLS_…` variables are exempt too, because `kvctl` reads them.
-const SHARED_VARIABLES: [&str; 4] = ["alone-without-join", "client", "dir", "peer"];
 
 /// Detects an etcd-style command line, and returns the equivalent kvd subcommand and the etcd flags.
 pub(super) fn recognise(args: &[OsString]) -> Option<(&'static str, &[OsString])> {
@@ -92,31 +88,27 @@ pub(super) fn translate(
     }
     let mut translation =
         merge_sources(values, variables).and_then(Translation::new).map_err(to_clap_error)?;
-    for setting in Settings::definitions().get_arguments().filter_map(clap::Arg::get_long) {
+    for flag in Settings::definitions().get_arguments() {
+        let setting = flag.get_long().expect("each setting is a flag");
         let variable = format!("KV_{}", setting.to_uppercase().replace('-', "_"));
         if variables.iter().all(|(name, _)| *name != *variable) {
             continue;
         }
-        if TUNING.contains(&setting) {
-            translation.unset(setting);
-        } else if restricts_access(setting) {
-            return Err(to_clap_error(format!(
-                "{variable} has no effect with the kvd etcd command, which would leave a port less protected than \
-                 intended: unset it, and pass --{setting} or the corresponding etcd flag"
-            )));
-        } else if !SHARED_VARIABLES.contains(&setting) && !setting.starts_with("tls-") {
-            translation.warnings.push(format!(
+        match UnderEtcd::of(flag) {
+            UnderEtcd::Warn => translation.warnings.push(format!(
                 "{variable} has no effect with the kvd etcd command: use the corresponding flag instead"
-            ));
+            )),
+            UnderEtcd::Ignore => {}
+            UnderEtcd::Apply => translation.unset(setting),
+            UnderEtcd::Refuse => {
+                return Err(to_clap_error(format!(
+                    "{variable} has no effect with the kvd etcd command, which would leave a port less protected than \
+                     intended: unset it, and pass --{setting} or the corresponding etcd flag"
+                )));
+            }
         }
     }
     Ok(translation)
-}
-
-fn restricts_access(setting: &str) -> bool {
-    let is_for_a_port = setting.starts_with("client-") || setting.starts_with("peer-");
-    let restricts = ["-ca", "-crl", "-tls-only"].iter().any(|end| setting.ends_with(end));
-    (is_for_a_port && restricts) || setting.contains("allowed-")
 }
 
 /// Reads the same sources as [`translate`], without checking that a node could start with these settings.

@@ -338,10 +338,20 @@ fn a_file_cannot_exhaust_the_stack_or_the_memory() {
 }
 
 #[test]
+fn exactly_the_variables_that_would_protect_a_port_are_refused() {
+    for name in Settings::definitions().get_arguments().filter_map(clap::Arg::get_long) {
+        let is_for_a_port = name.starts_with("client-") || name.starts_with("peer-");
+        let restricts = ["-ca", "-crl", "-tls-only"].iter().any(|end| name.ends_with(end));
+        let protects = (is_for_a_port && restricts) || name.contains("allowed-");
+        let variable = format!("KV_{}", name.to_uppercase().replace('-', "_"));
+        assert_eq!(translate(&[], &[(variable.into(), "1".into())]).is_err(), protects, "{name}");
+    }
+}
+
+#[test]
 fn flags_map_to_real_settings_and_security_flags_are_never_ignored() {
     let definitions = Settings::definitions();
     let settings: BTreeSet<_> = definitions.get_arguments().filter_map(clap::Arg::get_long).collect();
-    assert!(TUNING.iter().all(|name| settings.contains(name)));
     let mut names = BTreeSet::new();
     for flag in table::flags() {
         assert!(names.insert(flag.name), "{flag:?}");
