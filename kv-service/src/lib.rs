@@ -39,6 +39,8 @@ mod membership;
 #[cfg(feature = "server")]
 mod memory;
 #[cfg(feature = "server")]
+mod protobuf;
+#[cfg(feature = "server")]
 mod remedies;
 pub mod replica;
 #[cfg(feature = "server")]

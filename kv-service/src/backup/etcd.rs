@@ -20,7 +20,6 @@
 pub(crate) mod access;
 pub(super) mod bbolt;
 pub(crate) mod directory;
-pub(crate) mod key_value;
 mod members;
 pub(super) mod read;
 mod v2_store;

@@ -8,8 +8,9 @@ use prost::Message;
 use raft_core::snapshot::SnapshotView;
 
 use super::bbolt::{Layout, Writer};
-use super::{Lease, SUPPLEMENT_BUCKET, access, key_value};
+use super::{Lease, SUPPLEMENT_BUCKET, access};
 use crate::backup::format::Contents;
+use crate::protobuf;
 use crate::store::Store;
 use crate::store::export::{Export, Record};
 
@@ -79,7 +80,7 @@ impl Buckets {
                     (&key[..], KeyValue { key: deleted, value: &[], meta })
                 }
             };
-            writer.put_with(key, key_value::encoded_len(&pair), |out| key_value::encode(&pair, out))
+            writer.put_with(key, protobuf::encoded_len(&pair), |out| protobuf::encode(&pair, out))
         })?;
         let newest = self.export.store().stats().revision;
         // `etcdutl` reads the revision from the last record, so append an empty record, as `--bump-revision` does.

@@ -19,8 +19,8 @@ use tokio::time::timeout;
 
 use super::framing::{Encoding, prefix};
 use super::status::{Code, Status, set_grpc_status};
-use crate::backup::etcd::key_value::begin_field;
 use crate::limits::{COPY_CHECK_INTERVAL, MAX_UNREAD_BYTES, UNREAD_RESPONSE_TIMEOUT};
+use crate::protobuf::begin_field;
 use crate::service::{Backpressure, Share};
 use crate::store::CopyGuard;
 use crate::tasks::workers::Workers;

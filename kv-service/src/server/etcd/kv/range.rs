@@ -18,7 +18,7 @@ use kv_client::protocol::{Answer, Body, Consistency};
 use prost::Message;
 
 use super::{key_value, operation};
-use crate::backup::etcd::key_value::{begin_field, encode_as_field, field_len};
+use crate::protobuf::{begin_field, encode_as_field, field_len};
 use crate::server::rpc::call::{Call, Served, unexpected, with_deadline};
 use crate::server::rpc::exchange::Exchange;
 use crate::server::rpc::framing::{Encoding, prefix};

@@ -8,7 +8,7 @@ use kv_client::etcd::mvccpb::{self, Event};
 use prost::Message;
 use prost::encoding::{int32, int64};
 
-use crate::backup::etcd::key_value::{begin_field, delimited_field_len, encode_as_field, field_len};
+use crate::protobuf::{begin_field, delimited_field_len, encode_as_field, field_len};
 use crate::server::etcd::kv::key_value;
 use crate::server::rpc::Api;
 use crate::server::rpc::call::unexpected;

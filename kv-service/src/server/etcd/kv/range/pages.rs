@@ -7,8 +7,8 @@ use std::sync::Arc;
 use kv_client::command::{KeyValue, RangeQuery, SortBy};
 use tokio::task::spawn_blocking;
 
-use crate::backup::etcd::key_value;
 use crate::limits::{MAX_QUICKLY_MEASURED_KEYS, MAX_RANGE_KEYS_PER_TURN, MAX_RANGE_PAGE_BYTES};
+use crate::protobuf;
 use crate::server::rpc::Api;
 use crate::server::rpc::call::unexpected;
 use crate::server::rpc::responses::ResponseSender;
@@ -119,7 +119,7 @@ impl Pages {
         let mut length = 0;
         let more = self.visit(max_visits, |pair| {
             keys += 1;
-            length += key_value::field_len(&pair);
+            length += protobuf::field_len(&pair);
             ControlFlow::Continue(())
         })?;
         Some((Totals { keys, more }, length))
