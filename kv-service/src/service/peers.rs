@@ -64,7 +64,7 @@ pub(super) enum PeerRequest {
     Memory,
     /// Like `Forward`, for a tagged write. Requires cluster version 6.
     Propose(Attempt, ForwardedRequest),
-    /// A preferred member asks for leadership. Release 0.1.7 rejects this and all later variants.
+    /// A preferred member asks for leadership.
     Lead(LeadRequest),
     /// A member asks the leader to apply its `initial-root-hash`. Release 0.1.10 rejects this and all later variants.
     RequireAuthentication(PasswordHash),

@@ -39,7 +39,7 @@ pub(crate) struct StatusMessage {
     pub(crate) status: NodeStatus,
     /// `None` if the status came through the client library.
     pub(crate) fitness: Option<Fitness>,
-    /// The oldest revision that a watch on the node has yet to read. Releases before 0.1.8 omit it.
+    /// The oldest revision that a watch on the node has yet to read.
     pub(crate) watched_from: Option<u64>,
 }
 

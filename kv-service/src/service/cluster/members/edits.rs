@@ -165,8 +165,8 @@ impl Service {
                 let claim = Edit::Claim(node);
                 let is_reserved = claim.plan(&members, None).is_ok();
                 match self.edit_members(claim, UserId::CLUSTER, deadline).await {
-                    Ok(Err(Denial::OldCluster)) | Err(_) => ClaimAnswer::Open { is_reserved },
                     Ok(edited) => ClaimAnswer::Decided(edited),
+                    Err(_) => ClaimAnswer::Open { is_reserved },
                 }
             }
         };
@@ -217,9 +217,6 @@ impl Service {
                 .await
             {
                 Ok(Ok(_)) => return true,
-                Ok(Err(Denial::OldCluster)) => {
-                    tracing::debug!("the leader's release is too old to record this node's addresses")
-                }
                 Ok(Err(denial)) => {
                     tracing::warn!("cannot publish this node's name and addresses: {denial}");
                     break;

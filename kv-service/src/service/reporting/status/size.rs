@@ -33,7 +33,7 @@ impl Service {
     /// Returns the revision of the last compaction, if its changes hold most of the size and no watch needs them.
     ///
     /// Watches get `grace` to read the changes, because not all of them are reported: a native watch is unknown between
-    /// its polls, and releases before 0.1.8 report none.
+    /// its polls.
     pub(crate) async fn disposable_revision(&self, grace: Duration) -> Option<u64> {
         let measure = |store: &Store| (store.stats(), store.oldest_revision_bytes());
         let (stats, bytes) = self.parts.node.read(Consistency::Serializable, measure).await.ok()?;
