@@ -1,8 +1,16 @@
-//! Enforces the limits of roles on the leader, before a write is proposed. A write must be within the limits of all its
-//! user's roles, and one that cannot grow the store always is.
+//! Enforces the limits of roles on the leader, before a write is proposed. A role can limit the bytes that it stores and
+//! the rate at which it writes. A write must be within the limits of all its user's roles. One that cannot grow the
+//! store, such as a delete, is always admitted, so that a full role can free space.
 //!
-//! Invariant (overshoot): under one leader, a role exceeds its bytes by at most one write. It has grown by less than
-//! half its headroom since it was measured, and its unapplied writes may take only the other half.
+//! The leader does not know a role's exact size. Measuring every role after every batch is costly, so the figure in a
+//! [`RoleGauge`] may be old, and it never includes the writes that are still in flight. Each of these two errors gets
+//! half of the role's headroom. Suppose that the figure shows 400 bytes free. The store measures the role again once
+//! applied writes may have added 200, so the leader admits a write only while at most 200 more are in flight.
+//!
+//! Invariant (overshoot): under one leader, a role exceeds its size limit by at most one write, the last one admitted.
+//!
+//! The rate limit works like a debt. Each write adds the time that its bytes take at the permitted rate, and the debt
+//! shrinks as time passes. A role that owes more than [`BURST`] is refused.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -25,17 +33,18 @@ pub(in crate::service) struct RoleAccounts(Mutex<foldhash::HashMap<String, Accou
 struct Account {
     /// The bytes of the admitted writes that have no outcome yet.
     unapplied: u64,
-    /// When the rate will have made up for the admitted writes.
+    /// When the role will be out of debt, unless it writes more.
     paid_at: Instant,
-    /// The rate for which `paid_at` was computed.
+    /// The rate for which `paid_at` was computed, in bytes per second. 0 is unlimited, and a new rate cancels the debt.
     rate: u64,
 }
 
 /// The size of a write.
 #[derive(Clone, Copy)]
 pub(in crate::service) struct Charge {
+    /// The bytes that count against a rate limit.
     pub(in crate::service) log_bytes: u64,
-    /// The most that it adds to a role's usage.
+    /// The most that the write can add to a role's size.
     pub(in crate::service) growth: u64,
 }
 
@@ -47,8 +56,10 @@ pub(in crate::service) struct Unapplied {
 }
 
 impl RoleAccounts {
+    /// Charges a write to all of `roles`, or to none if one of them refuses it.
+    ///
     /// # Errors
-    /// A role is over a limit, or [`Refusal::Busy`] if that depends on its unapplied writes.
+    /// A role is over a limit. [`Refusal::Busy`] means that its writes in flight might fill it, so a retry may succeed.
     pub(in crate::service) fn admit(
         self: &Arc<Self>,
         roles: Arc<Vec<Arc<RoleGauge>>>,
@@ -78,15 +89,18 @@ impl RoleAccounts {
 
 impl Account {
     fn check(&self, gauge: &RoleGauge, now: Instant) -> Result<(), Refusal> {
-        let (limit, used) = (gauge.limits.bytes, gauge.used.load(Relaxed));
+        let limit = gauge.limits.bytes;
+        let used = gauge.used.load(Relaxed);
         if limit > 0 && used >= limit {
             return Err(Refusal::RoleFull { role: gauge.role.clone(), used, limit });
         }
-        let (rate, debt) = (gauge.limits.write_rate, self.paid_at.saturating_duration_since(now));
+        let rate = gauge.limits.write_rate;
+        let debt = self.paid_at.saturating_duration_since(now);
         if rate > 0 && debt > BURST {
             let used = (debt.as_secs_f64() * rate as f64) as u64;
             return Err(Refusal::RoleTooFast { role: gauge.role.clone(), used, limit: rate });
         }
+        // Enforces invariant `overshoot`.
         if limit > 0 && self.unapplied > (limit - used) / 2 {
             return Err(Refusal::Busy);
         }
