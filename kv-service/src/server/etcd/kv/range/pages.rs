@@ -1,5 +1,12 @@
-//! Reads a range page by page from a copy of the store. A page borrows its keys and values, so they are copied only once,
-//! into the response.
+//! Sends a range that is too large to hold in memory as one response.
+//!
+//! The node reads such a range from a copy of the store, one page at a time, and only when the client is ready for the
+//! next page. A page borrows its keys and values, so they are copied only once, into the response.
+//!
+//! The cost of a read is not known in advance: with a filter or an old revision, it may skip any number of keys to fill
+//! one page. A long read would delay the other clients of its thread, while changing threads would slow down the many
+//! short reads. So a read first runs in place and may look at only a few keys. If it ends with [`Visit::TooLong`], it
+//! starts again on a blocking thread, without that bound.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -35,6 +42,16 @@ pub(super) struct Totals {
     pub(super) keys: usize,
     /// Whether the limit has excluded keys.
     pub(super) more: bool,
+}
+
+/// How a pass over the remaining keys has ended.
+enum Visit {
+    /// The range has no further key.
+    Finished,
+    /// The visitor or the response's limit stopped the pass before the end of the range.
+    MoreKeys,
+    /// The pass has looked at as many keys as it may. What the visitor has collected is incomplete.
+    TooLong,
 }
 
 /// Encodes a page. The last page comes with the totals of the response.
@@ -77,13 +94,13 @@ impl Pages {
         spawn_blocking(run).await.map_err(|_panicked| unexpected())
     }
 
-    /// Passes the remaining keys to `visit`, until it breaks. Returns whether keys remain, or `None` if finding out takes
-    /// `max_visits` keys or more.
+    /// Passes the keys that were not sent yet to `visit`, until it breaks or the response's limit is reached. Keys that
+    /// the query skips count towards `max_visits` too.
     fn visit<'a>(
         &'a self,
         max_visits: usize,
         mut visit: impl FnMut(KeyValue<'a>) -> ControlFlow<()>,
-    ) -> Option<bool> {
+    ) -> Visit {
         let mut allowed = self.limit - self.sent;
         let within_limit = |pair| {
             if allowed == 0 {
@@ -92,14 +109,23 @@ impl Pages {
             allowed -= 1;
             visit(pair)
         };
-        match &self.sorted {
-            None => self.store.visit_range(&self.query, max_visits, within_limit).map(|flow| flow.is_break()),
-            Some((sorted, _)) => {
-                let mut keys = sorted.records(&self.query, self.sent).take(max_visits);
-                let has_stopped = keys.try_for_each(within_limit).is_break();
-                (has_stopped || sorted.len() - self.sent <= max_visits)
-                    .then(|| has_stopped || sorted.has_more())
-            }
+        let Some((sorted, _)) = &self.sorted else {
+            return match self.store.visit_range(&self.query, max_visits, within_limit) {
+                Some(ControlFlow::Continue(())) => Visit::Finished,
+                Some(ControlFlow::Break(())) => Visit::MoreKeys,
+                None => Visit::TooLong,
+            };
+        };
+        let mut keys = sorted.records(&self.query, self.sent).take(max_visits);
+        if keys.try_for_each(within_limit).is_break() {
+            Visit::MoreKeys
+        } else if sorted.len() - self.sent > max_visits {
+            Visit::TooLong
+        } else if sorted.has_more() {
+            // The sorted keys end at the response's limit, but the range does not.
+            Visit::MoreKeys
+        } else {
+            Visit::Finished
         }
     }
 
@@ -114,15 +140,20 @@ impl Pages {
         Ok((pages, measured.ok_or_else(unexpected)?))
     }
 
+    /// Returns `None` if the visit is [too long](Visit::TooLong).
     fn measure_within(&self, max_visits: usize) -> Option<(Totals, usize)> {
         let mut keys = 0;
         let mut length = 0;
-        let more = self.visit(max_visits, |pair| {
+        let visit = self.visit(max_visits, |pair| {
             keys += 1;
             length += protobuf::field_len(&pair);
             ControlFlow::Continue(())
-        })?;
-        Some((Totals { keys, more }, length))
+        });
+        match visit {
+            Visit::Finished => Some((Totals { keys, more: false }, length)),
+            Visit::MoreKeys => Some((Totals { keys, more: true }, length)),
+            Visit::TooLong => None,
+        }
     }
 
     /// Reads each page only when the client is ready for it, so no page stays in memory while waiting.
@@ -137,7 +168,7 @@ impl Pages {
             let Some(reserved) = responses.backpressure().try_reserve(MAX_RANGE_PAGE_BYTES) else { continue };
             let mut page = self.next(QUICK_KEYS, &mut encode);
             if page.is_none() {
-                // With a filter or an old revision, one page may scan any number of keys.
+                // The page is too long to read in place. Hold no permit or memory while waiting for a thread.
                 drop((permit, reserved));
                 let backpressure = responses.backpressure().clone();
                 let read = move |pages: &mut Self| {
@@ -154,11 +185,11 @@ impl Pages {
         }
     }
 
-    /// Encodes the next page, unless that takes `max_visits` keys or more.
+    /// Encodes the next page and moves past it. If the visit is [too long](Visit::TooLong), returns `None` and stays.
     fn next(&mut self, max_visits: usize, encode: &mut impl Encode) -> Option<Page> {
         let mut pairs = Vec::with_capacity(MAX_RANGE_KEYS_PER_TURN);
         let mut length = 0;
-        let more = self.visit(max_visits, |pair| {
+        let visit = self.visit(max_visits, |pair| {
             length += pair.encoded_len();
             if pairs.len() == MAX_RANGE_KEYS_PER_TURN || (length > MAX_RANGE_PAGE_BYTES && !pairs.is_empty())
             {
@@ -166,7 +197,12 @@ impl Pages {
             }
             pairs.push(pair);
             ControlFlow::Continue(())
-        })?;
+        });
+        let more = match visit {
+            Visit::Finished => false,
+            Visit::MoreKeys => true,
+            Visit::TooLong => return None,
+        };
         prefetch_values(&pairs);
         let sent = self.sent + pairs.len();
         let is_last = !more || sent == self.limit;
