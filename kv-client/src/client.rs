@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use tokio::time::timeout_at;
 
 use self::sessions::Sessions;
@@ -129,6 +130,12 @@ impl Client {
     /// # Errors
     /// The reason why the node did not respond.
     pub async fn status(&self, address: &str) -> Result<NodeStatus, NodeError> {
+        self.status_as(address).await
+    }
+
+    /// Like [`Self::status`], for `kvd`, which also reads the fields that nodes add for each other.
+    #[doc(hidden)]
+    pub async fn status_as<T: DeserializeOwned>(&self, address: &str) -> Result<T, NodeError> {
         if self.withholds_password_from(address) {
             // The member list may lift the restriction. If it does not, the connection attempt below says so.
             drop(self.members().await);

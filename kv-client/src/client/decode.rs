@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use crate::command::records::{Page, Record};
 use crate::command::{KeyValues, Outcome};
 use crate::error::Problem;
-use crate::protocol::{Answer, Member, NodeStatus, decode_head};
+use crate::protocol::{Answer, Member, decode_head};
 use crate::response::Versioned;
 
 /// A frame's tail (its raw payload) is copied if it has fewer bytes than this. Without the copy, a
@@ -42,7 +42,7 @@ pub(super) fn page(answer: Answer, tail: Bytes) -> Result<Page, Problem> {
     Ok(Page { records, more, total })
 }
 
-pub(super) fn status(answer: Answer, tail: Bytes) -> Result<NodeStatus, Problem> {
+pub(super) fn status<T: DeserializeOwned>(answer: Answer, tail: Bytes) -> Result<T, Problem> {
     match answer {
         Answer::Status => serde_json::from_slice(&tail).map_err(|error| Problem::Status(Arc::new(error))),
         _ => Err(Problem::Unexpected { expected: "status" }),

@@ -28,16 +28,8 @@ pub struct Progress {
     pub members: Vec<NodeId>,
     pub commit_index: LogIndex,
     pub can_vote: bool,
-    /// Set for a voter that could be recovered instead.
-    pub usable_log: Option<LogEnd>,
-}
-
-/// The end of a peer's log.
-#[derive(Clone, Copy, Debug)]
-pub enum LogEnd {
-    At(EntryId),
-    /// The term is unknown, so only the commit index can prove that the log is newer.
-    AtIndex(LogIndex),
+    /// The last entry of a voter that could be recovered instead.
+    pub usable_log: Option<EntryId>,
 }
 
 /// Why the survivor must not be recovered. `by` is a peer's label.
@@ -117,9 +109,7 @@ fn check_majority(
 
 /// Objects if the peer's log is more up to date. `[Raft §5.4.1]`
 fn check_log(peer: &Peer, progress: &Progress, report: &Report) -> Option<Objection> {
-    let (last_index, is_newer) = match progress.usable_log? {
-        LogEnd::At(last) => (last.index, (last.term, last.index) > (report.last.term, report.last.index)),
-        LogEnd::AtIndex(index) => (index, progress.commit_index > report.last.index),
-    };
-    is_newer.then(|| Objection::NewerLog { by: peer.label.clone(), last_index })
+    let last = progress.usable_log?;
+    let is_newer = (last.term, last.index) > (report.last.term, report.last.index);
+    is_newer.then(|| Objection::NewerLog { by: peer.label.clone(), last_index: last.index })
 }

@@ -1,4 +1,4 @@
-use kv_service_node::recovery_check::{LogEnd, Objection, Peer, Progress, check_peer, check_together};
+use kv_service_node::recovery_check::{Objection, Peer, Progress, check_peer, check_together};
 use raft_core::lone_survivor::Report;
 use raft_core::types::{ClusterId, EntryId, LogIndex, Term};
 
@@ -24,7 +24,7 @@ fn peer(cluster_id: ClusterId, progress: Option<Progress>) -> Peer {
     Peer { label: "n2".to_owned(), id: id(2), cluster_id: Some(cluster_id), ancestors: Vec::new(), progress }
 }
 
-fn leaderless(log: LogEnd, commit_index: u64) -> Option<Progress> {
+fn leaderless(log: EntryId, commit_index: u64) -> Option<Progress> {
     let members = vec![id(1), id(2)];
     Some(Progress {
         leader: None,
@@ -55,15 +55,15 @@ fn a_second_survivor_forbids_a_recovery_only_with_a_majority_or_a_newer_log() {
         assert_eq!(check_peer(&peer, &report()), None);
         check_together(&[peer], &report(), Some(&voters(count)))
     };
-    let same = LogEnd::At(report().last);
+    let same = report().last;
     let majority = Objection::Majority { voters: vec!["n1".to_owned(), "n2".to_owned()] };
     assert_eq!(objection(OLD, leaderless(same, 7), 3), Some(majority));
     assert_eq!(objection(ClusterId(9), leaderless(same, 7), 3), None);
     assert_eq!(objection(OLD, leaderless(same, 7), 5), None);
 
-    // Without its term, a longer log may end in entries that an older leader never committed.
-    let longer = LogEnd::AtIndex(LogIndex(9));
-    assert_eq!(objection(OLD, leaderless(longer, 7), 5), None);
+    let longer_but_older = EntryId::new(Term(1), LogIndex(9));
+    assert_eq!(objection(OLD, leaderless(longer_but_older, 5), 5), None);
+    let longer = EntryId::new(Term(2), LogIndex(9));
     let newer = Objection::NewerLog { by: "n2".to_owned(), last_index: LogIndex(9) };
-    assert_eq!(objection(OLD, leaderless(longer, 8), 5), Some(newer));
+    assert_eq!(objection(OLD, leaderless(longer, 7), 5), Some(newer));
 }

@@ -16,7 +16,7 @@ use raft_net::connector::Connector;
 
 use crate::node::Address;
 use crate::node::network::{anonymous_identity, is_absent, is_proxy_without_backend, is_tls_handshake_error};
-use crate::node::recovery_check::{LogEnd, Objection, Peer, Progress, check_peer, check_together};
+use crate::node::recovery_check::{Objection, Peer, Progress, check_peer, check_together};
 use crate::service::{StatusMessage, query_status};
 
 /// Timeout per member. Allows for four round trips to a distant member, so that it is not mistaken for a lost one.
@@ -154,22 +154,15 @@ pub(super) async fn check_members(
 
 /// Returns `None` if the status has no valid node id.
 fn to_peer(message: &StatusMessage) -> Option<Peer> {
-    let status = &message.status;
-    let last_index = LogIndex(status.log.last_index);
-    let log_end = match &message.fitness {
-        Some(fitness) => {
-            fitness.is_usable.then(|| LogEnd::At(EntryId::new(Term(fitness.last_term), last_index)))
-        }
-        // The client port does not report the term of the last entry.
-        None => message.can_vote().then_some(LogEnd::AtIndex(last_index)),
-    };
+    let StatusMessage { status, fitness, .. } = message;
+    let last = EntryId::new(Term(fitness.last_term), LogIndex(status.log.last_index));
     let is_voter = status.members.iter().any(|member| member.node_id == status.node_id && member.voter);
     let progress = Progress {
         leader: status.leader_id.as_ref().and_then(|id| id.parse().ok()),
         members: status.members.iter().filter_map(|member| member.node_id.parse().ok()).collect(),
         commit_index: LogIndex(status.log.commit_index),
-        can_vote: message.can_vote(),
-        usable_log: log_end.filter(|_| is_voter),
+        can_vote: fitness.can_vote,
+        usable_log: (is_voter && fitness.is_usable).then_some(last),
     };
     let cluster_id = |text: &String| u128::from_str_radix(text, 16).ok().map(ClusterId);
     Some(Peer {
@@ -206,7 +199,7 @@ async fn fetch_status(
         return peer_result;
     }
     match fetch_via_client_port(Arc::clone(&connector), client).await {
-        Ok(status) => Ok(Some(StatusMessage { status, fitness: None, watched_from: None })),
+        Ok(message) => Ok(Some(message)),
         Err(NodeError { address, problem })
             if is_no_response(&problem) || is_proxy_without_backend(&*connector, &address).await =>
         {
@@ -219,10 +212,10 @@ async fn fetch_status(
 async fn fetch_via_client_port(
     connector: Arc<dyn Connector>,
     address: String,
-) -> Result<NodeStatus, NodeError> {
+) -> Result<StatusMessage, NodeError> {
     let options = Options { connect_timeout: TIMEOUT, ..Options::default() };
     let client = Client::with_connector([&address], options, connector).expect("there is an endpoint");
-    client.with_deadline(TIMEOUT).status(&address).await
+    client.with_deadline(TIMEOUT).status_as(&address).await
 }
 
 fn is_no_response(problem: &Problem) -> bool {
@@ -277,7 +270,8 @@ mod tests {
         let member = |id: &&str| MemberStatus { node_id: (*id).to_owned(), ..MemberStatus::default() };
         status.members = members.iter().map(member).collect();
         status.node_id = OTHER_ID.to_owned();
-        let peer = to_peer(&StatusMessage { status, fitness: None, watched_from: None }).unwrap();
+        let fitness = Fitness { last_term: 2, can_vote: true, is_usable: true, has_diverged: false };
+        let peer = to_peer(&StatusMessage { status, fitness, watched_from: None }).unwrap();
         check_peer(&peer, &report()).map(Alive::from)
     }
 
@@ -295,7 +289,7 @@ mod tests {
         StatusMessage {
             watched_from: None,
             status,
-            fitness: Some(Fitness { last_term, can_vote: is_usable, is_usable, has_diverged: false }),
+            fitness: Fitness { last_term, can_vote: is_usable, is_usable, has_diverged: false },
         }
     }
 

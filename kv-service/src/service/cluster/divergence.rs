@@ -118,8 +118,7 @@ impl Service {
         let local = local?.status;
         let hashes = Hashes::from_statuses(others.iter().map(|message| &message.status).chain([&local]));
         let before = self.divergence.findings().clone();
-        let diverged_peers =
-            others.iter().filter(|message| message.fitness.as_ref().is_some_and(|it| it.has_diverged));
+        let diverged_peers = others.iter().filter(|message| message.fitness.has_diverged);
         let mut diverged_peers: Vec<_> = diverged_peers.filter_map(StatusMessage::id).collect();
         diverged_peers.sort_unstable();
         let mut findings =

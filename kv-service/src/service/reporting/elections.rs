@@ -101,7 +101,7 @@ impl Service {
         let Some(message) = message else { return false };
         let mut last_able = last_able.lock();
         let able_at = last_able.entry(voter).or_insert_with(Instant::now);
-        if message.can_vote() {
+        if message.fitness.can_vote {
             *able_at = Instant::now();
         }
         let max_vote_time = MAX_VOTE_TIMEOUTS * self.parts.election_timeout;

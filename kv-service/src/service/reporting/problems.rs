@@ -7,9 +7,6 @@ use crate::node::data_dir::AWAIT_SNAPSHOT;
 use crate::node::health::{Problem, ProblemKind};
 use crate::service::Service;
 
-/// The start of the problem of a node that can never vote again.
-pub(in crate::service) const LOST_LOG_TAIL: &str = "the end of its log is lost";
-
 impl Service {
     /// All problems, the most serious first.
     pub(in crate::service) fn problems(
@@ -85,7 +82,10 @@ const fn classify(kind: ProblemKind) -> (Severity, &'static str) {
 fn storage_problem(raft: &raft_core::Status, remedies: &RemedyTexts) -> Option<Problem> {
     let corrupt = |text: String| Some(ProblemKind::CorruptStorage.with_message(text));
     if !raft.may_vote {
-        return corrupt(format!("{LOST_LOG_TAIL}, so the node can never vote again: {}", remedies.replace));
+        return corrupt(format!(
+            "the end of its log is lost, so the node can never vote again: {}",
+            remedies.replace
+        ));
     }
     if raft.has_lost_snapshot() {
         return corrupt(format!(

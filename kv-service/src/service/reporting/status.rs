@@ -22,7 +22,6 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::problems::LOST_LOG_TAIL;
 use crate::CLUSTER_VERSION;
 use crate::limits::STORE_STATUS_TIMEOUT;
 use crate::node::health::ProblemKind;
@@ -37,8 +36,7 @@ use crate::tasks::retention::live_bytes;
 pub(crate) struct StatusMessage {
     #[serde(flatten)]
     pub(crate) status: NodeStatus,
-    /// `None` if the status came through the client library.
-    pub(crate) fitness: Option<Fitness>,
+    pub(crate) fitness: Fitness,
     /// The oldest revision that a watch on the node has yet to read.
     pub(crate) watched_from: Option<u64>,
 }
@@ -57,13 +55,6 @@ pub(crate) struct Fitness {
 impl StatusMessage {
     pub(in crate::service) fn id(&self) -> Option<NodeId> {
         parse_id(&self.status.node_id)
-    }
-
-    pub(crate) fn can_vote(&self) -> bool {
-        match &self.fitness {
-            Some(fitness) => fitness.can_vote,
-            None => !self.status.problems.iter().any(|problem| problem.message.starts_with(LOST_LOG_TAIL)),
-        }
     }
 }
 
@@ -184,7 +175,7 @@ impl Service {
         };
         let problems = self.problems(&status.raft, store.is_none());
         let store = store.unwrap_or_default();
-        let fitness = Some(self.fitness(&status.raft));
+        let fitness = self.fitness(&status.raft);
         let watched_from = self.parts.shared.watches.oldest_unread(store.oldest_revision);
         let observation = self.observed.borrow().clone();
         let (lacks_room, quota) = (self.is_cluster_out_of_space(), self.parts.shared.quota.bytes());
