@@ -79,7 +79,9 @@ pub(super) enum Reason {
          openssl x509 -req -sha256"
     )]
     Algorithm(String),
-    #[error("uses X.509 version 1, or is the CA certificate itself: issue a new certificate with kvctl cert")]
+    #[error(
+        "uses X.509 version 1, or is the CA certificate itself: issue a version 3 certificate from the CA"
+    )]
     V1OrCa,
     #[error("is {NAME_MISMATCH} {expected:?} (it has {found:?}): {}", remedy_for(expected))]
     Host { expected: String, found: Vec<String> },
@@ -90,8 +92,7 @@ pub(super) enum Reason {
 fn remedy_for(host: &str) -> &'static str {
     match host {
         NODE_NAME => {
-            "add the missing name to the certificate, or verify the host name instead (kvctl --tls-verify-host, \
-             kvd --peer-cert)"
+            "add the missing name to the certificate's subjectAltName, or verify the host name instead"
         }
         _ => {
             "connect to a host that the certificate lists, or reissue the certificate with the missing host in \
