@@ -75,12 +75,6 @@ impl Access {
         self.revision
     }
 
-    /// The index of the log entry that last changed the users or roles, or 0.
-    #[must_use]
-    pub const fn changed_at(&self) -> u64 {
-        self.changed_at
-    }
-
     /// The token-signing key, or `None` if there was never a user.
     #[must_use]
     pub const fn secret(&self) -> Option<&[u8; 32]> {

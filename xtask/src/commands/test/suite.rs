@@ -199,9 +199,13 @@ mod tests {
         for line in ["images --memory", "upgrade -p raft-log", "clients --slow", "images -- name"] {
             assert!(parse(line).is_err(), "{line}");
         }
-        for line in
-            ["--compile", "images --from 0.1.9", "upgrade --seed 1", "undo --rounds 1", "library --bin-dir a"]
-        {
+        for line in [
+            "--compile",
+            "images --from 0.1.10",
+            "upgrade --seed 1",
+            "undo --rounds 1",
+            "library --bin-dir a",
+        ] {
             assert!(parse(line).unwrap().suite.selected().is_err(), "{line}");
         }
     }

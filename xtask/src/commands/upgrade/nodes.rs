@@ -141,12 +141,7 @@ impl Nodes {
             .args(["--name", &node.name, "--dir"])
             .arg(&node.data_dir);
         if keeps_history {
-            kvd.args(["--initial-cluster", &self.initial_cluster()]);
-            // Release 0.1.9 lacks this flag, and keeps the history whenever it gets a member list.
-            let help = Command::new(bin_dir.join("kvd")).args(["snapshot", "restore", "--help"]).output()?;
-            if String::from_utf8_lossy(&help.stdout).contains("--keep-revisions") {
-                kvd.arg("--keep-revisions");
-            }
+            kvd.args(["--initial-cluster", &self.initial_cluster(), "--keep-revisions"]);
         }
         command::run(kvd.args(["--client", &node.client_address, "--peer", &node.peer_address]))?;
         self.start(Binary::plain(bin_dir))

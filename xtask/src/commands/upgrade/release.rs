@@ -11,8 +11,6 @@ use crate::{command, workspace};
 /// A release from which the manual supports a rolling upgrade.
 #[derive(Clone, Copy, Debug, Default, clap::ValueEnum)]
 pub(crate) enum Release {
-    #[value(name = "0.1.9")]
-    V0_1_9,
     #[default]
     #[value(name = "0.1.10")]
     V0_1_10,
@@ -22,14 +20,12 @@ impl Release {
     /// The highest cluster version that the release supports.
     pub(super) const fn cluster_version(self) -> u32 {
         match self {
-            Self::V0_1_9 => 6,
             Self::V0_1_10 => 7,
         }
     }
 
     pub(super) const fn commit(self) -> &'static str {
         match self {
-            Self::V0_1_9 => "b3fae264",
             Self::V0_1_10 => "0863bec7",
         }
     }
