@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Store;
 use super::keys::Leases;
+use super::record::{self, SmallRecord};
 pub(super) use limits::Scope;
 pub use shared::SharedAccess;
 
@@ -73,6 +74,15 @@ impl Access {
     #[must_use]
     pub const fn revision(&self) -> u64 {
         self.revision
+    }
+
+    /// Creates the record of the users and roles, followed by that of the limits if there are any.
+    pub(super) fn records(&self) -> SmallRecord {
+        let mut records = record::serialized(record::ACCESS, self);
+        if !self.limits().is_empty() {
+            records.extend(record::serialized(record::LIMITS, self.limits()));
+        }
+        records
     }
 
     /// The token-signing key, or `None` if there was never a user.

@@ -33,7 +33,7 @@ pub struct Activity {
     /// The number of such loads whose state is in memory.
     pub early_loads: AtomicUsize,
     pub copies: Arc<super::Copies>,
-    pub memory: super::footprint::MemoryState,
+    pub memory: super::memory::MemoryState,
     pub roles: super::role_gauges::RoleGauges,
 }
 

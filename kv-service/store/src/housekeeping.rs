@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use raft_core::state_machine::ApplyError;
 
-use super::footprint::ThrottledReader;
 use super::keys::{Keep, Relocation};
+use super::memory::ThrottledReader;
 use super::{Activity, Loaded, State, Store, cost};
 
 /// A snapshot that was decoded before the store restores it: at startup, or while it arrived.

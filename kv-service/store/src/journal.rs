@@ -28,7 +28,7 @@ use raft_core::block::{Block, BlockBuilder, BlockHeader, EntryKind, EntryRef};
 use raft_core::types::LogIndex;
 
 use super::hash::HashSum;
-use super::{Access, State, Store, VERSION_5, non_transaction_command, record};
+use super::{Access, State, Store, VERSION_5, non_transaction_command};
 use crate::wall_clock::WallClock;
 
 /// The usual size of a journal. Up to this size, it also keeps entries that the backup already has.
@@ -87,8 +87,7 @@ impl LazyHash {
     }
 
     fn get(&self) -> u128 {
-        let redacted_sum =
-            without_secret(&self.access).map(|access| HashSum::from_record(&record::access(&access)));
+        let redacted_sum = without_secret(&self.access).map(|access| HashSum::from_record(&access.records()));
         self.hash_without_access.wrapping_add(redacted_sum.unwrap_or(self.access_sum).get())
     }
 }

@@ -7,6 +7,7 @@ mod browsing;
 mod compaction;
 mod counting;
 mod deletion;
+mod footprint;
 mod history;
 mod leases;
 mod loading;
@@ -22,11 +23,11 @@ use std::ops::{Bound, RangeInclusive};
 
 use kv_client::command::{KeyMeta, KeyRange, KeyValue, Keys as Selection};
 
-use super::Footprint;
 use super::hash::HashSum;
 pub(super) use browsing::intersections;
 pub use browsing::{ChangeFilter, Changes, Level, LevelEntry, Revision};
 pub(super) use compaction::Horizon;
+pub use footprint::Footprint;
 use history::History;
 pub(super) use history::{Change, Draft};
 pub use leases::{Lease, LeaseList};

@@ -51,15 +51,16 @@ mod access;
 mod activity;
 mod alarm_command;
 mod alarms;
+mod any_format;
 mod backlog;
 pub mod bcrypt;
 mod browsing;
 mod builder;
 mod content;
 mod cost;
+mod deferral;
 mod entry;
 pub mod export;
-mod footprint;
 pub mod format_0;
 #[cfg(any(test, fuzzing, feature = "testing"))]
 pub mod fuzz;
@@ -68,6 +69,7 @@ mod housekeeping;
 pub mod journal;
 mod keys;
 mod loaded;
+mod memory;
 mod new_cluster;
 mod pinned_memory;
 mod query;
@@ -111,13 +113,13 @@ pub use entry::{
     Entry, MAX_HEADER_BYTES, VERSION_2, VERSION_3, VERSION_5, VERSION_6, VERSION_7, encode_header,
     non_transaction_command, set_tag, tag_of, timestamps_of,
 };
-pub use footprint::{AwaitedResult, Footprint};
 pub use housekeeping::{Claim, Offer, Preloaded};
 pub use keys::prefetch::prefetch_values;
 pub use keys::{ChangeFilter, Changes, KEY_OVERHEAD_BYTES, Keep, Level, LevelEntry, Relocation, Revision};
-pub use keys::{Lease, LeaseList};
+pub use keys::{Footprint, Lease, LeaseList};
 use keys::{Version, prefetch};
 pub use loaded::{Loaded, Summary};
+pub use memory::AwaitedResult;
 pub use pinned_memory::{Copies, CopyGuard};
 pub use query::{Found, Page};
 pub use query::{QUICK_KEYS, Sorted};

@@ -1,12 +1,9 @@
 //! The result of loading a snapshot or a backup outside a node.
 
-use std::io::Read;
-
 use kv_client::command::UserId;
 
 use super::keys::{Keep, Loading};
-use super::snapshot::{Records, Restorer};
-use super::{Footprint, RestoreError, State, Stats, Store, format_0};
+use super::{Footprint, State, Stats, Store};
 
 /// Statistics for a stored state and its full history, including data discarded while loading.
 #[derive(Clone, Copy, Debug)]
@@ -39,16 +36,6 @@ impl From<Store> for Loaded {
 }
 
 impl Loaded {
-    /// Reads a snapshot of any format.
-    pub fn read(reader: &mut dyn Read, keep: Keep) -> Result<Self, RestoreError> {
-        let mut records = Records::new(reader);
-        let first = records.next()?.into_owned();
-        if format_0::is_header(&first) {
-            return Ok(Store::with_state(format_0::read(&first, records)?).into());
-        }
-        Restorer::new(&first, keep)?.finish(records)
-    }
-
     /// `history_bytes` is the size of the history including discarded changes, as returned by [`Loading::finish`].
     pub(super) fn new(state: State, loading: &Loading, history_bytes: u64) -> Self {
         let mut summary = Summary::from_state(&state);

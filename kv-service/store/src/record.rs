@@ -28,9 +28,10 @@
 use std::io::{self, Write};
 
 use kv_client::command::{KeyValue, UserId};
+use serde::Serialize;
 use smallvec::SmallVec;
 
-use super::{Access, Applied, Lease};
+use super::{Applied, Lease};
 
 pub(super) const HEADER: u8 = 1;
 pub(super) const KEY: u8 = 2;
@@ -114,14 +115,10 @@ pub(super) fn lease(Lease { id, ttl_ms, granted, deadline, granter }: Lease) -> 
     }
 }
 
-/// Creates the record of the users and roles, followed by that of the limits if there are any.
-pub(super) fn access(access: &Access) -> SmallRecord {
-    let cannot_fail = "plain data written to memory cannot fail";
-    let mut records = small_record(ACCESS, [&postcard::to_vec(access).expect(cannot_fail)]);
-    if !access.limits().is_empty() {
-        records.extend(small_record(LIMITS, [&postcard::to_vec(access.limits()).expect(cannot_fail)]));
-    }
-    records
+/// Creates a record whose body is encoded by postcard.
+pub(super) fn serialized(kind: u8, body: &impl Serialize) -> SmallRecord {
+    let body = postcard::to_vec(body).expect("plain data written to memory cannot fail");
+    small_record(kind, [&body])
 }
 
 pub(super) fn end(counts: [u64; 5], hash: u128) -> SmallRecord {

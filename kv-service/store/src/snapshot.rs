@@ -63,7 +63,7 @@ pub(super) fn write<W: Write>(
 ) -> io::Result<()> {
     out.write_all(&state.header())?;
     if state.access.revision() > 0 {
-        out.write_all(&record::access(&state.access))?;
+        out.write_all(&state.access.records())?;
     }
     let (base, changes) = write_keys(out)?;
     for lease in state.keys.leases.iter() {

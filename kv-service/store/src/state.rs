@@ -282,7 +282,7 @@ impl State {
     }
 
     pub(super) fn set_access(&mut self, access: Access) {
-        self.access_sum = HashSum::from_record(&record::access(&access));
+        self.access_sum = HashSum::from_record(&access.records());
         self.access = Arc::new(access);
     }
 

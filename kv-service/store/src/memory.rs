@@ -11,34 +11,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize};
 use std::time::Duration;
 
-use kv_client::command::{AccessError, Command, Delete, Keys as Selection, Operation, Transaction, UserId};
-use raft_core::block::{Block, EntryRef};
-
-use super::keys::Keys;
-use super::{Activity, Content, Entry, Store, parse};
+use super::Activity;
+use super::keys::{Footprint, Keys};
 
 /// Deletions that need at most this much memory are never deferred, so that an operator can always free space.
 const SMALL_DELETION_BYTES: u64 = 256 << 10;
 
 /// The polling interval while a snapshot load is waiting for memory.
 const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// A store's size in bytes, counted in the same way as for the storage quota.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Footprint {
-    /// The keys, values and leases.
-    pub live: u64,
-    /// The history, including compacted changes that are not freed yet.
-    pub history: u64,
-    /// The extra memory that deleting every key would use until the next compaction.
-    pub deletion: u64,
-}
-
-impl Footprint {
-    pub const fn size(self) -> u64 {
-        self.live + self.history
-    }
-}
 
 /// Shared between the store and other threads.
 #[derive(Debug)]
@@ -47,7 +27,7 @@ pub struct MemoryState {
     history: AtomicU64,
     deletion: AtomicU64,
     /// The store's remaining memory budget.
-    free: AtomicI64,
+    pub(super) free: AtomicI64,
     is_waiting: AtomicBool,
     /// Bytes read so far from the snapshot being loaded.
     loaded: AtomicU64,
@@ -108,7 +88,7 @@ impl MemoryState {
     }
 
     /// Stores `is_waiting` and returns it.
-    fn set_waiting(&self, is_waiting: bool) -> bool {
+    pub(super) fn set_waiting(&self, is_waiting: bool) -> bool {
         // This runs for every entry, and an unconditional write would invalidate other threads' cache lines.
         if self.is_waiting() != is_waiting {
             self.is_waiting.store(is_waiting, Relaxed);
@@ -170,69 +150,4 @@ impl Read for ThrottledReader<'_> {
         self.memory.loaded.fetch_add(count as u64, Relaxed);
         Ok(count)
     }
-}
-
-impl Store {
-    /// Like [`deletion_bytes`](Self::deletion_bytes), for all commands of a block.
-    pub fn block_deletion_bytes(&self, block: &Block) -> u64 {
-        let entry_bytes = |entry| match parse(&entry) {
-            Content::Command(Ok(Entry { command, .. })) => self.deletion_bytes(&command),
-            _ => 0,
-        };
-        block.entries().map(entry_bytes).sum::<u64>().min(self.state.keys.deletion_bytes())
-    }
-
-    /// Whether the entry must wait for memory.
-    pub(super) fn lacks_memory_for(&self, entry: &EntryRef<'_>) -> bool {
-        let memory = &self.state.activity.memory;
-        let free = memory.free.load(Relaxed);
-        if free >= self.state.keys.deletion_bytes().cast_signed() {
-            return memory.set_waiting(false);
-        }
-        let must_wait = match parse(entry) {
-            Content::Command(Ok(Entry { command, .. })) => {
-                (free < 0 && command.grows_store())
-                    || self.deletion_bytes(&command) > memory.deletion_budget()
-            }
-            Content::Format0(_) => free < 0,
-            _ => false,
-        };
-        memory.set_waiting(must_wait)
-    }
-
-    pub fn check_permission(&self, user: UserId, command: &Command<'_>) -> Result<(), AccessError> {
-        self.state.access.rights(user)?.command(command, &self.state.keys.leases)
-    }
-
-    /// Whether the leader has enough memory to propose the command's deletions. Leaves headroom, because free memory may
-    /// shrink before they are applied.
-    pub fn can_delete(&self, command: &Command<'_>) -> bool {
-        let available = self.state.activity.memory.deletion_budget();
-        self.state.keys.deletion_bytes() <= available || self.deletion_bytes(command) <= available / 2
-    }
-
-    /// Estimates the extra memory that a command's deletions use until they are compacted.
-    pub fn deletion_bytes(&self, command: &Command<'_>) -> u64 {
-        let keys = &self.state.keys;
-        let lease_key_count = |lease: u64| keys.leases.key_count(lease) as u64;
-        let count = match command {
-            Command::Transaction(transaction) => count_range_deleted_keys(keys, transaction),
-            Command::RevokeLease { lease } => lease_key_count(*lease),
-            Command::ExpireLeases { leases, .. } => {
-                leases.iter().map(|(lease, _)| lease_key_count(*lease)).sum()
-            }
-            _ => 0,
-        };
-        count.min(keys.len()) * (keys.deletion_bytes() / keys.len().max(1))
-    }
-}
-
-/// Counts the keys covered by range deletes in both branches.
-fn count_range_deleted_keys(keys: &Keys, transaction: &Transaction<'_>) -> u64 {
-    let count = |operation: &Operation<'_>| match operation {
-        Operation::Delete(Delete { keys: Selection::Range(range), .. }) => keys.count_visited(*range, 0).0,
-        Operation::Transaction(nested) => count_range_deleted_keys(keys, nested),
-        _ => 0,
-    };
-    transaction.then.iter().chain(&transaction.or_else).map(count).sum()
 }
