@@ -4,10 +4,10 @@
 //! Nodes learn about each other through *greetings*, handshakes on the peer port that work without membership. The
 //! *listed* nodes are those that it was given as the initial members.
 //!
-//! [`decision`] contains all the rules and does no I/O. [`contacts`] collects its input from the other nodes, and
-//! [`reason`] turns its results into messages. The decision is carried out by [`join_cluster`] for a new node and by
-//! [`member`] for an existing member. While the node runs, [`survivors`] keeps checking that no other member was
-//! recovered as a new cluster, and [`restore`] keeps a restored node from serving beside the old one.
+//! `decision` contains all the rules and does no I/O. `contacts` collects its input from the other nodes, and
+//! `reason` turns its results into messages. The decision is carried out by [`join_cluster`] for a new node and by
+//! `member` for an existing member. While the node runs, `survivors` keeps checking that no other member was
+//! recovered as a new cluster, and `restore` keeps a restored node from serving beside the old one.
 
 mod contacts;
 mod decision;

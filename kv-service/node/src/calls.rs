@@ -10,9 +10,9 @@
 //! Calls to a peer share a main stream. While that stream is backlogged, calls without a payload use a separate bypass
 //! stream. The transport locates the peer and verifies its id. Callers detect dead connections with pings (call id 0),
 //! even on idle streams, so that a dead stream is replaced before a write needs it. Because a ping can queue behind a
-//! large request, the receiver sends [`PROGRESS`] frames while it is receiving data or is too busy to read.
+//! large request, the receiver sends `PROGRESS` frames while it is receiving data or is too busy to read.
 //!
-//! On shutdown, a node ends each stream with a [`GOODBYE`] frame whose head holds the id of the last request it started
+//! On shutdown, a node ends each stream with a `GOODBYE` frame whose head holds the id of the last request it started
 //! (8 bytes, little-endian). The caller can safely retry all later requests on another node.
 
 mod caller;

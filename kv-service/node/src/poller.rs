@@ -31,7 +31,7 @@ impl<M: StateMachine> Poller<M> {
         }
     }
 
-    /// Sleeps for at least `interval`. If `has_work` is false, keeps sleeping (up to [`IDLE_INTERVAL`]) until the node
+    /// Sleeps for at least `interval`. If `has_work` is false, keeps sleeping (up to `IDLE_INTERVAL`) until the node
     /// has applied an entry or changed role since the previous check.
     pub async fn wait(&mut self, interval: Duration, has_work: bool) {
         let now = Instant::now();

@@ -1,7 +1,7 @@
 //! Moves leadership to a *preferred* member, through an ordinary transfer. No voting rule changes. `[Ongaro §3.10]`
 //!
 //! A preferred follower asks the leader once a second whether it could take over. When the answer has been yes for long
-//! enough (see [`Backoff`]), it counts the transfer on disk and requests it. The leader keeps no state.
+//! enough (see `Backoff`), it counts the transfer on disk and requests it. The leader keeps no state.
 
 mod backoff;
 

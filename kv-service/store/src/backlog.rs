@@ -69,7 +69,7 @@ impl Backlog {
         self.replaced.notify_one();
     }
 
-    /// Waits for [`notify_replaced`](Self::notify_replaced).
+    /// Waits for `notify_replaced`.
     pub async fn replaced(&self) {
         self.replaced.notified().await;
     }
@@ -80,7 +80,7 @@ impl Backlog {
         self.outdated.notify_one();
     }
 
-    /// Waits for [`notify_outdated`](Self::notify_outdated).
+    /// Waits for `notify_outdated`.
     pub async fn outdated(&self) {
         self.outdated.notified().await;
     }

@@ -184,8 +184,8 @@ impl Store {
         Sorted { more: found.len() > limit, versions: found.into_iter().take(limit).cloned().collect() }
     }
 
-    /// Like [`quick_range`](Self::quick_range), but returns `None` if the query exceeds [`TINY_KEYS`] or
-    /// [`TINY_BYTES`].
+    /// Like [`quick_range`](Self::quick_range), but returns `None` if the query exceeds `TINY_KEYS` or
+    /// `TINY_BYTES`.
     pub fn tiny_range(&self, query: &RangeQuery) -> Option<Page> {
         if query.order.by == SortBy::Value {
             return None;

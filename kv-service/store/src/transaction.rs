@@ -21,7 +21,7 @@ use super::Activity;
 use super::keys::{Draft, Keys, Version};
 use super::query::Length;
 
-/// Result size limit for a write under [`LongResults::Unpaged`], in bytes.
+/// Result size limit for a write under `LongResults::Unpaged`, in bytes.
 pub const MAX_UNPAGED_BYTES: usize = 256 << 20;
 
 /// What happens if the results of a transaction are longer than [`MAX_RESULT_BYTES`].

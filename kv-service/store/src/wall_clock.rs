@@ -2,7 +2,7 @@
 //!
 //! The node checks the system clock against its monotonic clock and against the backup target's clock. While either
 //! disagrees, the node issues no timestamps, so a point-in-time restore to those seconds fails instead of choosing the
-//! wrong state. A difference that persists for [`ACCEPT_AFTER`] is accepted.
+//! wrong state. A difference that persists for `ACCEPT_AFTER` is accepted.
 
 use std::fmt;
 use std::sync::Arc;

@@ -117,7 +117,7 @@ impl Contacts {
         Self { responses: Responses { contacts, ..Responses::default() }, updates, _pollers }
     }
 
-    /// Waits for the next response. Returns after [`GREETING_INTERVAL`] at the latest, because decisions also depend on
+    /// Waits for the next response. Returns after `GREETING_INTERVAL` at the latest, because decisions also depend on
     /// elapsed time. Cancel-safe.
     pub async fn update(&mut self) {
         let (address, contact, reservation) = match timeout(GREETING_INTERVAL, self.updates.recv()).await {

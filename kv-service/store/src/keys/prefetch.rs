@@ -55,7 +55,7 @@ pub(crate) fn values<'a>(versions: impl Iterator<Item = &'a Version>) {
     first_lines(versions.map(Version::value));
 }
 
-/// Like [`values`], for records that borrow from versions.
+/// Like `values`, for records that borrow from versions.
 pub fn prefetch_values(pairs: &[KeyValue<'_>]) {
     first_lines(pairs.iter().map(|pair| pair.value));
 }
