@@ -189,14 +189,14 @@ async fn with_auth_enabled_only_root_sees_the_counts() {
 }
 
 #[tokio::test]
-async fn a_node_of_an_older_release_gets_a_clear_message() {
+async fn a_refusal_without_a_body_is_reported_by_its_status() {
     let cluster = Cluster::start(1);
     cluster.leader().await;
-    let (old, node) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), cluster.nodes[0].client.clone());
-    let address = old.local_addr().unwrap().to_string();
-    // Like release 0.1.2, this port serves the native protocol but not `/top`.
+    let (proxy, node) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), cluster.nodes[0].client.clone());
+    let address = proxy.local_addr().unwrap().to_string();
+    // This proxy serves the native protocol but not `/top`.
     let _serving = tokio::spawn(async move {
-        while let Ok((mut stream, _)) = old.accept().await {
+        while let Ok((mut stream, _)) = proxy.accept().await {
             let (mut node, mut start) = (TcpStream::connect(&node).await.unwrap(), [0; 1024]);
             tokio::spawn(async move {
                 let length = stream.read(&mut start).await?;
@@ -209,7 +209,7 @@ async fn a_node_of_an_older_release_gets_a_clear_message() {
         }
     });
     let output = tokio::process::Command::from(kvctl()).args(["-e", &address, "top"]).output().await.unwrap();
-    CommandOutput::new(output, Duration::ZERO).fails(1, &[&address, "older release", "upgrade it"]);
+    CommandOutput::new(output, Duration::ZERO).fails(1, &[&address, "usage report", "404 Not Found"]);
 }
 
 #[tokio::test]

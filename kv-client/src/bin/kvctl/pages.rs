@@ -114,7 +114,7 @@ pub(crate) async fn request<'a>(
     let status = response.status();
     let mut response = Download { server, body: response.into_body() };
     if !status.is_success() {
-        let reason = next_chunk(&mut response).await?.unwrap_or_default();
+        let reason = next_chunk(&mut response).await?.unwrap_or_else(|| status.to_string().into());
         let reason = String::from_utf8_lossy(&reason).trim().to_owned();
         return Err(Refused { subject, status, reason }.into());
     }
