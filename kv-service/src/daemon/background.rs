@@ -121,6 +121,7 @@ async fn run_tasks(
         boxed(service.seek_leadership()),
         boxed(service.log_guards()),
         boxed(log_replay_progress(node)),
+        boxed(service.snapshot_on_access_changes()),
         boxed(service.complete_access()),
     ]);
     while loops.next().await.is_some() {}

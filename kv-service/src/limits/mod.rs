@@ -501,6 +501,9 @@ pub(crate) const ACCESS_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to check for changes to users and roles.
 pub(crate) const ACCESS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The minimum time between two snapshots that save the users and roles.
+pub(crate) const ACCESS_SAVE_INTERVAL: Duration = Duration::from_secs(5);
+
 // A stored hash with 0 iterations is a bcrypt hash.
 const _: () = assert!(PASSWORD_HASH_ITERATIONS > 0);
 

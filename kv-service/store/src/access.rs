@@ -76,6 +76,12 @@ impl Access {
         self.revision
     }
 
+    /// The index of the log entry that last changed the users or roles, or 0.
+    #[must_use]
+    pub const fn changed_at(&self) -> u64 {
+        self.changed_at
+    }
+
     /// Creates the record of the users and roles, followed by that of the limits if there are any.
     pub(super) fn records(&self) -> SmallRecord {
         let mut records = record::serialized(record::ACCESS, self);

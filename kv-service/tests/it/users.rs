@@ -290,10 +290,11 @@ async fn a_node_that_restarts_without_a_leader_still_requires_a_login() {
     let mut cluster = Cluster::start(3);
     cluster.leader().await;
     enable_auth(&cluster).await;
-    let address = cluster.nodes[0].client.clone();
-    let is_saved = async || cluster.nodes[0].dir.join("access").exists().then_some(());
-    eventually("the access file", is_saved).await;
+    let (root, address) = (client(&cluster, Some("root")), cluster.nodes[0].client.clone());
+    let is_saved = async || (root.status(&address).await.ok()?.log.snapshot_index > 0).then_some(());
+    eventually("a snapshot with the users", is_saved).await;
     cluster.nodes.iter_mut().for_each(|node| node.kill());
+    std::fs::write(cluster.nodes[0].dir.join("access"), "corrupt").unwrap();
     cluster.nodes[0].start();
     let page = async || Some(get(&address, "/metrics", None).await).filter(|page| !page.is_empty());
     assert!(eventually("an answer", page).await.starts_with("HTTP/1.1 401"));

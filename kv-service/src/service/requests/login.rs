@@ -22,8 +22,10 @@ use ring::hmac;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::limits::{
-    ACCESS_CATCH_UP_TIMEOUT, FAILED_STEP_BACKOFF, LOGIN_WARNING_INTERVAL, MAX_CACHED_LOGINS,
+    ACCESS_CATCH_UP_TIMEOUT, ACCESS_CHECK_INTERVAL, ACCESS_SAVE_INTERVAL, FAILED_STEP_BACKOFF,
+    LOGIN_WARNING_INTERVAL, MAX_CACHED_LOGINS,
 };
+use crate::node::poller::Poller;
 use crate::service::Service;
 use crate::store::token::user_of;
 use crate::store::{Access, VERSION_3};
@@ -103,6 +105,27 @@ impl Service {
         timeout(limit, self.catch_up())
             .await
             .map_err(|_elapsed| Refusal::NotApplied(Reason::DeadlinePassed))?
+    }
+
+    /// Takes a snapshot whenever users or roles change. Returns when the node stops.
+    ///
+    /// Until it finds a leader, a restarted node enforces the rules in its `access` file. A full disk can keep that file
+    /// from being written, and it can be corrupt. The snapshot is the second copy, which keeps a deleted user out then.
+    pub(crate) async fn snapshot_on_access_changes(&self) {
+        let (node, mut was_enabled) = (&self.parts.node, self.access().is_enabled());
+        let mut poller = Poller::new(node);
+        loop {
+            poller.wait(ACCESS_CHECK_INTERVAL, false).await;
+            let access = self.access();
+            was_enabled |= access.is_enabled();
+            if was_enabled {
+                let Some(status) = node.status().await else { return };
+                if status.raft.snapshot.index.0 < access.changed_at() {
+                    node.trigger_snapshot().await;
+                    sleep(ACCESS_SAVE_INTERVAL).await;
+                }
+            }
+        }
     }
 
     /// Why nobody can log in at a node that has no users yet.

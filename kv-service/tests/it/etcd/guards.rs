@@ -362,13 +362,11 @@ async fn the_logout_of_all_clients_ends_their_streams_and_other_changes_do_not()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_node_without_a_leader_has_the_access_rules_that_it_had_applied() {
-    let flags = ["--bcrypt-cost=4", "--snapshot-bytes=32KiB", "--snapshot-every=1"];
-    let mut cluster = Cluster::start_with(3, &flags);
+    let mut cluster = Cluster::start_with(3, &["--bcrypt-cost", "4"]);
     let leader = cluster.leader().await;
     let grpc = Grpc::connect(&cluster.nodes[leader].client).await;
     let (root, _) = enable_auth(&grpc).await;
     let ann = super::access::token(&grpc, "ann", "ann's").await.unwrap();
-    super::store::put(&root, "filler", vec![7; 100_000]).await;
     let has_snapshot = async || {
         let options = kv_client::Options {
             credentials: Some(Credentials::Token(Secret(ann.clone()))),
