@@ -60,7 +60,7 @@ pub(super) enum Reason {
     #[cfg(any(test, not(feature = "tls-fallback")))]
     #[error(
         "has a chain with name or policy constraints that this build cannot validate: enable the feature \
-         tls-fallback of raft-net, or reissue it with basicConstraints=CA:FALSE from a CA without policy constraints"
+         tls-fallback, or reissue it with basicConstraints=CA:FALSE from a CA without policy constraints"
     )]
     NeedsFallback,
     #[error("lacks the extended key usage {0}: reissue it with extendedKeyUsage=serverAuth,clientAuth")]
