@@ -57,6 +57,7 @@ impl TlsSettings {
         let ca = require(&self.tls_ca, "--tls-ca")?;
         let mut options = TlsOptions::default();
         options.authority = Some(ca.clone());
+        options.host_setting = Some("--peer-cert");
         options.identity = Some(match self.tls_ca_key.clone() {
             None => Identity::from_files(
                 require(&self.tls_cert, "--tls-cert")?,

@@ -48,7 +48,7 @@ async fn each_port_accepts_only_its_own_ca() {
     eventually("the advice", async || {
         let output = cluster.kvctl(&words(&format!("{command} --timeout 1s"))).await;
         assert_ne!(output.code, Some(0), "{output:?}");
-        output.err.contains("--tls-verify-host").then_some(())
+        output.err.contains("host name instead with --tls-verify-host").then_some(())
     })
     .await;
 

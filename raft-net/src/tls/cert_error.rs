@@ -83,21 +83,18 @@ pub(super) enum Reason {
         "uses X.509 version 1, or is the CA certificate itself: issue a version 3 certificate from the CA"
     )]
     V1OrCa,
-    #[error("is {NAME_MISMATCH} {expected:?} (it has {found:?}): {}", remedy_for(expected))]
-    Host { expected: String, found: Vec<String> },
+    #[error("is {NAME_MISMATCH} {expected:?} (it has {found:?}): {}", remedy_for(expected, *host_setting))]
+    Host { expected: String, found: Vec<String>, host_setting: Option<&'static str> },
     #[error("has an invalid chain ({0}): reissue it directly from the CA, with the usual extensions")]
     Chain(String),
 }
 
-fn remedy_for(host: &str) -> &'static str {
-    match host {
-        NODE_NAME => {
-            "add the missing name to the certificate's subjectAltName, or verify the host name instead"
-        }
-        _ => {
-            "connect to a host that the certificate lists, or reissue the certificate with the missing host in \
-             subjectAltName"
-        }
+fn remedy_for(host: &str, host_setting: Option<&str>) -> String {
+    let add_name = "add the missing name to the certificate's subjectAltName";
+    match (host, host_setting) {
+        (NODE_NAME, Some(setting)) => format!("{add_name}, or verify the host name instead with {setting}"),
+        (NODE_NAME, None) => add_name.to_owned(),
+        _ => format!("connect to a host that the certificate lists, or {add_name}"),
     }
 }
 

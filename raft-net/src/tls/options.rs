@@ -17,6 +17,8 @@ pub struct TlsOptions {
     pub dial_identity: Option<Identity>,
     /// How an outgoing connection verifies the other end.
     pub servers: Servers,
+    /// The program's setting that selects [`Servers::Host`], if it has one. Errors about a missing node name suggest it.
+    pub host_setting: Option<&'static str>,
     /// A CRL file in PEM or DER format. Certificates whose serial numbers it lists are rejected.
     pub revocations: Option<PathBuf>,
     /// If not empty, the other end's certificate must have one of these common names.

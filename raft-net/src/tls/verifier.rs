@@ -23,6 +23,7 @@ pub(super) struct Verifier {
     authorities: Option<Arc<TrustStore>>,
     /// Whether the leaf certificate may be older than X.509 version 3, or may itself be one of the trusted CAs.
     accepts_simple_certificates: bool,
+    host_setting: Option<&'static str>,
     requires_certificate: bool,
     revoked: Option<Arc<Revoked>>,
     /// The subject of the other end's certificate.
@@ -37,6 +38,7 @@ impl Verifier {
         Self {
             authorities,
             accepts_simple_certificates,
+            host_setting: options.host_setting,
             requires_certificate: false,
             revoked: None,
             subject,
@@ -104,7 +106,11 @@ impl Verifier {
         }
         authorities.verify(chain, if host.is_some() { Purpose::Server } else { Purpose::Client }, now)?;
         match host.filter(|host| !hosts::is_valid_for(leaf, host)) {
-            Some(host) => Err(leaf.error(Reason::Host { expected: host.to_owned(), found: leaf.hosts() })),
+            Some(host) => Err(leaf.error(Reason::Host {
+                expected: host.to_owned(),
+                found: leaf.hosts(),
+                host_setting: self.host_setting,
+            })),
             None => Ok(()),
         }
     }

@@ -59,6 +59,7 @@ pub(crate) fn connector(args: &TlsArgs) -> Result<Arc<dyn Connector>> {
     let mut options = TlsOptions::default();
     options.authority = tls_ca;
     options.identity = identity;
+    options.host_setting = Some("--tls-verify-host");
     if let Some(servers) = servers.or(tls_verify_host.then_some(Servers::Host)) {
         options.servers = servers;
         options.accepts_simple_certificates = true;
