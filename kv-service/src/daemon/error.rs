@@ -94,7 +94,7 @@ fn explain_directory(error: &DataDirError, remedies: &RemedyTexts) -> String {
     let text = error.explain(remedies.list_setting);
     match error {
         DataDirError::Io { .. } | DataDirError::InUse { .. } => {
-            format!("{text} (--dir sets the data directory)")
+            format!("{text} (--dir sets the data directory, or --data-dir with kvd etcd)")
         }
         _ => text,
     }

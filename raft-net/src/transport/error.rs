@@ -69,8 +69,8 @@ pub enum ConnectionError {
     Codec(#[from] CodecError),
     /// The peer's release is too old for a rolling upgrade.
     #[error(
-        "{0} runs release 0.1.5 or older: upgrade all nodes to 0.1.9 first, or stop them all and restart them with this \
-         release"
+        "{0} runs release 0.1.5 or older: upgrade all nodes to 0.1.9 first, then to 0.1.10, or stop them all and \
+         restart them with this release"
     )]
     OldRelease(NodeLabel),
     /// One side refused the connection.

@@ -121,7 +121,7 @@ fn run_seeds(seeds: Range<u64>, tally: &Tally, history: Option<&File>) {
         println!("\n{rule} after {} seeds", seed - seeds.start + 1);
         println!("seed {seed}: {detail}\n{}what happened:\n{log}", Schedule::new(*seed));
         println!(
-            "repeat with: KV_SEEDS={seed}..{} cargo xtask test --slow -p kv-service -- --test replica_faults",
+            "repeat with: KV_SEEDS={seed}..{} cargo xtask test --slow -p kv-service-replica -- --test replica_faults",
             seed + 1
         );
     }
