@@ -79,7 +79,8 @@ impl Operator<'_> {
                 self.set_partitioned(machine, true);
             }
             self.start(machine);
-            self.wait(3 * RESTART_DELAY)?;
+            // A node that ignored the refusal would first wait for both ports of the other members to time out.
+            self.wait(8 * RESTART_DELAY)?;
             if is_cut_off {
                 self.set_partitioned(machine, false);
             }
