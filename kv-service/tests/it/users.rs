@@ -294,7 +294,7 @@ async fn a_node_that_restarts_without_a_leader_still_requires_a_login() {
     let is_saved = async || (root.status(&address).await.ok()?.log.snapshot_index > 0).then_some(());
     eventually("a snapshot with the users", is_saved).await;
     cluster.nodes.iter_mut().for_each(|node| node.kill());
-    std::fs::write(cluster.nodes[0].dir.join("access"), "corrupt").unwrap();
+    fs::write(cluster.nodes[0].dir.join("access"), "corrupt").unwrap();
     cluster.nodes[0].start();
     let page = async || Some(get(&address, "/metrics", None).await).filter(|page| !page.is_empty());
     assert!(eventually("an answer", page).await.starts_with("HTTP/1.1 401"));
