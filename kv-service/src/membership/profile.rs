@@ -4,8 +4,7 @@ use raft_net::Local;
 
 use super::roster::{Applicant, Port};
 use crate::config::MembershipConfig;
-use crate::node::bootstrap::RemedyTexts;
-use crate::node::bootstrap::{Rules, Statement};
+use crate::node::bootstrap::{RemedyTexts, Rules, Statement};
 use crate::remedies;
 use crate::{CLUSTER_VERSION, INITIAL_CLUSTER_VERSION};
 

@@ -437,6 +437,10 @@ impl Rights<'_> {
 }
 
 impl Store {
+    pub fn check_permission(&self, user: UserId, command: &Command<'_>) -> Result<(), AccessError> {
+        self.state.access.rights(user)?.command(command, &self.state.keys.leases)
+    }
+
     /// Whether the user may write all keys of a lease, and therefore renew it.
     pub fn may_renew(&self, user: UserId, lease: u64) -> Result<(), AccessError> {
         if user == UserId::NONE && self.state.keys.leases.keys_of(lease).next().is_none() {

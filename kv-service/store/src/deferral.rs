@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use kv_client::command::{AccessError, Command, Delete, Keys as Selection, Operation, Transaction, UserId};
+use kv_client::command::{Command, Delete, Keys as Selection, Operation, Transaction};
 use raft_core::block::{Block, EntryRef};
 
 use super::keys::Keys;
@@ -34,10 +34,6 @@ impl Store {
             _ => false,
         };
         memory.set_waiting(must_wait)
-    }
-
-    pub fn check_permission(&self, user: UserId, command: &Command<'_>) -> Result<(), AccessError> {
-        self.state.access.rights(user)?.command(command, &self.state.keys.leases)
     }
 
     /// Whether the leader has enough memory to propose the command's deletions. Leaves headroom, because free memory may
