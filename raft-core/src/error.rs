@@ -193,6 +193,9 @@ pub enum ProposeError {
     /// The command was not proposed, because this replica knows that its state is wrong. Use another replica.
     #[error("propose: this replica's state is wrong: use another replica, and see `Replica::problem`")]
     Diverged,
+    /// The command was not proposed, because the application's own encoding cannot encode it, or decode it again.
+    #[error("propose: the command cannot be encoded and decoded; the replica's log has the cause")]
+    Unencodable,
 }
 
 fn cluster_text(cluster_id: Option<ClusterId>) -> String {

@@ -1,4 +1,4 @@
-//! The [`Application`] trait for in-memory state with serde types, and [`Simple`], which adapts it to raft-core's
+//! The [`Application`] trait for in-memory state, and [`Simple`], which adapts it to raft-core's
 //! [`StateMachine`].
 
 use std::any::Any;
@@ -9,12 +9,10 @@ use raft_core::block::{Block, EntryKind};
 use raft_core::configuration::Configuration;
 use raft_core::snapshot::{SnapshotCheck, SnapshotView};
 use raft_core::state_machine::{ApplyError, Digester, StateMachine};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use super::commands::{self, Codec, decode_error};
-use super::digest::variant_checksum;
-use super::encoding::{SKIPPED_VARIANT, UNSUPPORTED};
+use super::encodable::Encodable;
+use super::encoding::{SKIPPED_VARIANT, UNSUPPORTED, variant_checksum};
 use super::ending::panic_message;
 use super::old_version::{Native, OldVersion, StateCodec};
 use super::schemas::Reflection;
@@ -27,15 +25,13 @@ use super::versions;
 /// deterministic: replies and changes depend only on the state and the command, and not on clocks or random
 /// numbers.
 ///
-/// Commands and snapshots are encoded with [`postcard`], which stores no field names or types. So it does
-/// not support `serde_json::Value`, or serde's attributes `flatten`, `tag`, `untagged` and
-/// `skip_serializing_if`.
+/// The state and the commands derive serde's `Serialize` and `Deserialize`, or choose [their own encoding](Encodable).
 ///
 /// The replica clones the state for each snapshot and each [digest](Self::state_digest). Commands and reads wait for the
 /// clone, so a large state should share its data with its clones, through `Arc` or a persistent map.
-pub trait Application: Clone + Serialize + DeserializeOwned + Send + 'static {
+pub trait Application: Clone + Encodable + Send + 'static {
     /// The type of the commands that change the state.
-    type Command: Serialize + DeserializeOwned;
+    type Command: Encodable;
 
     /// The type of the replies to commands.
     type Reply: Send + 'static;
@@ -72,7 +68,8 @@ pub trait Application: Clone + Serialize + DeserializeOwned + Send + 'static {
     ///
     /// The default converts the state to its type for that version and calls [`digest_of`](super::digest_of), which
     /// ignores element order in all collections, even a `Vec`. If two states differ only in the order of the bytes
-    /// within a byte string, the replica logs a warning but does not report divergence.
+    /// within a byte string, the replica logs a warning but does not report divergence. For a state with
+    /// [its own encoding](Encodable), the default hashes the encoded bytes.
     fn state_digest(&self, version: u32) -> Option<u64> {
         state_codec::<Self>(version).ok()?.digest(self)
     }
@@ -174,8 +171,10 @@ struct FrozenState<A> {
 
 /// Checks that a snapshot decodes. `expected` is the original state's checksum from `digest::variant_checksum`.
 fn verify_snapshot<A: Application>(written: &mut dyn Read, expected: Option<u64>) -> io::Result<()> {
-    let state =
-        read_state::<A>(written).map_err(|error| io::Error::other(format!("{error}. {UNSUPPORTED}")))?;
+    let state = read_state::<A>(written).map_err(|error| match A::IS_SERDE {
+        true => io::Error::other(format!("{error}. {UNSUPPORTED}")),
+        false => io::Error::other(error),
+    })?;
     let state = StateCopy::new(state);
     if expected.is_some() && variant_checksum(&*state) != expected {
         return Err(io::Error::other(format!("in the state, {SKIPPED_VARIANT}")));
@@ -209,7 +208,7 @@ impl<A: Application> SnapshotView for FrozenState<A> {
 #[cfg(test)]
 mod tests {
     use raft_core::testing::state_machine_suite::check_state_machine;
-    use serde::Deserialize;
+    use serde::{Deserialize, Serialize};
 
     use super::*;
     use crate::encoding::encode;

@@ -4,9 +4,8 @@ use std::cmp::Ordering;
 use std::fmt;
 
 use raft_core::error::ProposeError;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
+use super::encodable::Encodable;
 use super::encoding::{StoredCommand, Unencodable, encode};
 use super::shape::Shape;
 
@@ -26,14 +25,14 @@ pub struct OldCommands<C> {
 impl<C> OldCommands<C> {
     /// `to_old` returns `None` for a command that the old version cannot express. `execute` refuses such a command until
     /// all members are upgraded.
-    pub fn new<Old: Serialize + DeserializeOwned>(
+    pub fn new<Old: Encodable>(
         from_old: impl Fn(Old) -> C + 'static,
         to_old: impl Fn(&C) -> Option<Old> + 'static,
     ) -> Self {
         Self {
             decode: Box::new(move |stored| stored.decode().map(&from_old)),
             encode: Box::new(move |command| to_old(command).map(|old| encode(&old))),
-            shape: Shape::of::<Old>,
+            shape: Shape::of_stored::<Old>,
         }
     }
 }
@@ -73,14 +72,14 @@ pub(super) struct Codec<C> {
     pub(super) old_version: fn(u32) -> Option<OldCommands<C>>,
 }
 
-impl<C: Serialize + DeserializeOwned> Codec<C> {
+impl<C: Encodable> Codec<C> {
     pub(super) fn conversions(&self, version: u32) -> Result<Option<OldCommands<C>>, String> {
         conversions(version, self.newest, self.old_version)
     }
 
     /// Returns `None` for an unsupported version.
     pub(super) fn shape(&self, version: u32) -> Option<Shape> {
-        Some(self.conversions(version).ok()?.map_or_else(Shape::of::<C>, |old| (old.shape)()))
+        Some(self.conversions(version).ok()?.map_or_else(Shape::of_stored::<C>, |old| (old.shape)()))
     }
 
     /// Returns an entry's version and command.
@@ -110,6 +109,10 @@ impl<C: Serialize + DeserializeOwned> Codec<C> {
         match encoded {
             Some(Ok(bytes)) => Ok(bytes),
             Some(Err(Unencodable::OtherVariant)) => Err(ProposeError::Misread),
+            Some(Err(Unencodable::Custom(reason))) => {
+                tracing::warn!(reason, "refused a command that cannot be encoded and decoded");
+                Err(ProposeError::Unencodable)
+            }
             Some(Err(error)) => panic!("postcard cannot encode and decode the command: {error}"),
             None => Err(ProposeError::TooNew { version }),
         }

@@ -29,6 +29,13 @@ pub(super) fn with_byte_order<T: Serialize>(value: &T) -> Option<u64> {
     hash::<BYTE_ORDER, T>(value).map(|digest| digest.value)
 }
 
+/// Hashes the bytes in order.
+pub(super) fn of_bytes(bytes: &[u8]) -> u64 {
+    let mut digest = Digest::<UNORDERED>::default();
+    digest.add_bytes(bytes);
+    digest.value
+}
+
 /// Sums the indexes of all enum variants in the value. A variant declared after a `#[serde(skip)]` variant decodes as
 /// the wrong variant. To detect that, compare the sums before and after a round trip.
 pub(super) fn variant_checksum<T: Serialize>(value: &T) -> Option<u64> {
@@ -73,7 +80,16 @@ impl<const MODE: u8> Digest<MODE> {
         self
     }
 
-    /// Gives the same result as `serialize_str`.
+    fn add_bytes(&mut self, bytes: &[u8]) {
+        let (words, rest) = bytes.as_chunks();
+        self.add(bytes.len() as u64);
+        for word in words {
+            self.add(u64::from_le_bytes(*word));
+        }
+        self.add_partial_word(rest);
+    }
+
+    /// Gives the same result as `add_bytes`.
     fn add_as_text(&mut self, bytes: impl Iterator<Item: Serialize>) -> Result<(), Error> {
         let length = bytes.size_hint().0;
         self.add(length as u64);
@@ -238,11 +254,7 @@ impl<'a, const MODE: u8> Serializer for &'a mut Digest<MODE> {
     }
 
     fn serialize_str(self, text: &str) -> Result<(), Error> {
-        let (words, rest) = text.as_bytes().as_chunks();
-        let digest = words
-            .iter()
-            .fold(self.add(text.len() as u64), |digest, word| digest.add(u64::from_le_bytes(*word)));
-        digest.add_partial_word(rest);
+        self.add_bytes(text.as_bytes());
         Ok(())
     }
 

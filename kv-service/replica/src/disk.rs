@@ -8,14 +8,13 @@ mod state_machine;
 
 use raft_core::state_machine::ApplyError;
 use raft_core::types::EntryId;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 pub use replica::DiskReplica;
 pub use snapshot::{SnapshotReader, SnapshotWriter};
 pub use state_machine::OnDisk;
 
 use super::commands::OldCommands;
+use super::encodable::Encodable;
 
 /// An application whose state is in a database. Run it with [`start_on_disk`](super::ReplicaBuilder::start_on_disk), and
 /// test it with `conformance::check` (feature `testing`). The guide `kv_service::replica::guide::database` replicates SQLite.
@@ -27,8 +26,8 @@ use super::commands::OldCommands;
 /// Every method and every [`DatabaseView`] runs on a blocking thread within the replica's tokio runtime, so it does not
 /// delay heartbeats. Call an async driver through `Handle::current().block_on`.
 pub trait DiskApplication: Send + 'static {
-    /// A change to the state. It is encoded like an [`Application`](super::Application)'s command.
-    type Command: Serialize + DeserializeOwned;
+    /// A change to the state.
+    type Command: Encodable;
 
     /// The result of a command.
     type Reply: Send + 'static;

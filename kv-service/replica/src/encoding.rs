@@ -1,7 +1,7 @@
 //! Encodes application commands as log entries: the command, then a trailer with its version and deduplication tag.
 //!
 //! ```text
-//! entry   command (postcard) | version u32 | MAGIC xor the tag's process id u64 | tag [16], see `node::proposals`
+//! entry   command, see `encodable` | version u32 | MAGIC xor the tag's process id u64 | tag [16], see `node::proposals`
 //! ```
 //! The third field is one `u64`: `MAGIC` XORed with the random process id in the first 8 bytes of the tag. Integers are
 //! little-endian.
@@ -16,10 +16,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use kv_service_node::proposals::TAG_BYTES;
 use postcard::{DecodeError, DeserializerError, SerializerError};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
-use super::digest::variant_checksum;
+use super::digest;
+use super::encodable::{Encodable, Loaded, Stored};
 
 /// Magic number that identifies a format 1 trailer.
 pub(super) const MAGIC: u64 = u64::from_le_bytes(*b"\xf7kv-app1");
@@ -28,8 +27,7 @@ pub(super) const MAGIC: u64 = u64::from_le_bytes(*b"\xf7kv-app1");
 pub(super) const TRAILER_BYTES: usize = 12 + TAG_BYTES;
 
 /// The usual reason why postcard fails.
-pub(super) const UNSUPPORTED: &str =
-    "postcard does not support serde's attributes flatten, tag, untagged and skip_serializing_if";
+pub(super) const UNSUPPORTED: &str = "postcard does not support serde's attributes flatten, tag, untagged and skip_serializing_if; to use another encoding, implement `Encodable`";
 
 /// Why postcard has failed. Its own errors show only the names of their variants, such as `Pop`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -60,6 +58,7 @@ impl<P, F> From<DeserializerError<P, F>> for PostcardError {
             DeserializerError::UnsupportedDeserAny
             | DeserializerError::UnsupportedDeserIdent
             | DeserializerError::UnsupportedDeserIgnoredAny => Self::NeedsDescription,
+            DeserializerError::TrailingBytes => Self::LeftOver,
             DeserializerError::Custom(_) => Self::Rejected,
             _ => Self::Invalid("value"),
         }
@@ -82,6 +81,19 @@ pub(super) enum Unencodable {
     Postcard(#[from] PostcardError),
     #[error("{SKIPPED_VARIANT}")]
     OtherVariant,
+    /// The error of a type's own encoding.
+    #[error("{0}")]
+    Custom(String),
+}
+
+impl Unencodable {
+    /// For stored data, which did decode when it was written.
+    pub(super) fn without_advice(self) -> String {
+        match self {
+            Self::Postcard(error) => error.to_string(),
+            other => other.to_string(),
+        }
+    }
 }
 
 pub(super) const SKIPPED_VARIANT: &str = "an enum variant decodes as a different variant: variants that follow a #[serde(skip)] variant have \
@@ -90,9 +102,9 @@ pub(super) const SKIPPED_VARIANT: &str = "an enum variant decodes as a different
 /// Encodes a value and checks that it decodes again, because an undecodable entry in the log would stop all replicas
 /// permanently. The decoded value must have the same enum variants, unless its `Deserialize` implementation has merely
 /// normalised it.
-pub(super) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>, Unencodable> {
-    let bytes = postcard::to_vec(value).map_err(PostcardError::from)?;
-    match postcard::take_from_bytes::<T>(&bytes).map_err(PostcardError::from)? {
+pub(super) fn encode<T: Encodable>(value: &T) -> Result<Vec<u8>, Unencodable> {
+    let bytes = postcard::to_vec(&Stored::new(value)?).map_err(PostcardError::from)?;
+    match take::<T>(&bytes)? {
         (decoded, [])
             if variant_checksum(&decoded) == variant_checksum(value) || is_normal_form(&decoded) =>
         {
@@ -103,11 +115,22 @@ pub(super) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u
     }
 }
 
+/// Decodes a value, and returns it with the bytes that follow it.
+pub(super) fn take<T: Encodable>(bytes: &[u8]) -> Result<(T, &[u8]), Unencodable> {
+    let (loaded, rest) = postcard::take_from_bytes::<Loaded<T>>(bytes).map_err(PostcardError::from)?;
+    Ok((loaded.value().map_err(Unencodable::Custom)?, rest))
+}
+
+/// Returns `None` for a type with its own encoding, which need not number its variants.
+pub(super) fn variant_checksum<T: Encodable>(value: &T) -> Option<u64> {
+    T::IS_SERDE.then(|| digest::variant_checksum(&Stored::Serde(value)))?
+}
+
 /// Whether another round trip leaves the variants unchanged. Normalisation is idempotent, whereas a `#[serde(skip)]`
 /// variant shifts the variants after it on every round trip.
-fn is_normal_form<T: Serialize + DeserializeOwned>(value: &T) -> bool {
-    let Ok(bytes) = postcard::to_vec(value) else { return false };
-    matches!(postcard::take_from_bytes::<T>(&bytes), Ok((again, [])) if variant_checksum(&again) == variant_checksum(value))
+fn is_normal_form<T: Encodable>(value: &T) -> bool {
+    let Ok(bytes) = value.encode_bytes() else { return false };
+    T::decode_bytes(&bytes).is_ok_and(|again| variant_checksum(&again) == variant_checksum(value))
 }
 
 pub(super) fn append_trailer(command: &mut Vec<u8>, version: u32, tag: [u8; TAG_BYTES]) {
@@ -159,14 +182,13 @@ impl<'a> StoredCommand<'a> {
         self.has_trailer().then_some(Self { version: 1, bytes: self.bytes, suffix: Suffix::Trailer(0) })
     }
 
-    pub(super) fn decode<T: DeserializeOwned>(self) -> Result<T, String> {
+    pub(super) fn decode<T: Encodable>(self) -> Result<T, String> {
         let length = if let Suffix::Trailer(bytes) = self.suffix {
             self.bytes.len() - bytes
         } else {
             self.bytes.len()
         };
-        let (value, rest) = postcard::take_from_bytes(&self.bytes[..length])
-            .map_err(|error| PostcardError::from(error).to_string())?;
+        let (value, rest) = take(&self.bytes[..length]).map_err(Unencodable::without_advice)?;
         match (self.suffix, rest.len()) {
             (_, 0) | (Suffix::OptionalTag, TAG_BYTES) => {}
             (Suffix::Trailer(_), left) => return Err(format!("{left} of its {length} bytes are left over")),
@@ -225,7 +247,7 @@ mod tests {
 
     #[test]
     fn a_normalised_variant_is_encoded_and_a_shifted_one_is_not() {
-        use serde::{Deserialize, Deserializer};
+        use serde::{Deserialize, Deserializer, Serialize};
 
         #[derive(Serialize, Deserialize)]
         enum Span {

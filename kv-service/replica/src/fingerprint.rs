@@ -8,12 +8,13 @@ use raft_core::state_machine::Digester;
 use serde::{Deserialize, Serialize};
 
 use super::digest;
+use super::encodable::{Encodable, Stored};
 
 /// Field order is part of the file format and the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Fingerprint {
     pub(super) digest: u64,
-    /// `None` if computed by an earlier release or by a custom `state_digest`.
+    /// `None` if computed by an earlier release, by a custom `state_digest`, or from a state's own encoding.
     pub(super) byte_order: Option<ByteOrder>,
 }
 
@@ -41,7 +42,15 @@ thread_local! {
 }
 
 impl Fingerprint {
-    /// Returns the state's default digest, and saves the full fingerprint in `LAST_FINGERPRINT`.
+    /// Returns the state's default digest.
+    pub(super) fn of_state(state: &impl Encodable) -> Option<u64> {
+        match Stored::new(state).ok()? {
+            Stored::Bytes(bytes) => Some(digest::of_bytes(&bytes)),
+            value => Self::default_digest(&value),
+        }
+    }
+
+    /// Returns a serde value's digest, and saves the full fingerprint in `LAST_FINGERPRINT`.
     pub(super) fn default_digest(state: &impl Serialize) -> Option<u64> {
         let (digest, strings) = digest::unordered(state)?;
         let byte_order = match strings {

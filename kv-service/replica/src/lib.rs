@@ -49,6 +49,7 @@ mod comparison;
 mod deadline;
 mod digest;
 mod disk;
+mod encodable;
 mod encoding;
 mod ending;
 mod fingerprint;
@@ -90,8 +91,6 @@ use bytes::Bytes;
 use raft_core::node::{self, NodeHandle};
 use raft_log::LogStats;
 use raft_net::{Local, Statistics};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tokio::sync::{broadcast, watch};
 use tokio::task::{JoinError, JoinHandle};
 
@@ -104,6 +103,7 @@ pub use digest::digest_of;
 #[cfg(any(test, feature = "testing"))]
 pub use disk::conformance;
 pub use disk::{Batch, DatabaseView, DiskApplication, DiskReplica, OnDisk, SnapshotReader, SnapshotWriter};
+pub use encodable::Encodable;
 pub use ending::Stopped;
 pub use health::CompareError;
 pub use kv_service_node::address::{Address, AddressError};
@@ -192,12 +192,13 @@ impl<A: Application> Replica<Simple<A>> {
     /// * [`ProposeError::TooNew`]: the cluster's version or a member's binary does not support the command, see
     ///   [`Application::VERSION`].
     /// * [`ProposeError::Misread`]: the command would be decoded as a different command.
+    /// * [`ProposeError::Unencodable`]: the command's [own encoding](Encodable) has failed.
     /// * [`ProposeError::NotLeader`]: the command was not sent in time, even if the error names a healthy leader. It is
     ///   never applied.
     /// * All other errors: the command is never applied.
     ///
     /// # Panics
-    /// If postcard does not support the command's type (see [`Application`]). Nothing is proposed in that case.
+    /// If postcard does not support the command's type (see [`Encodable`]). Nothing is proposed in that case.
     pub async fn execute(&self, command: &A::Command) -> Result<A::Reply, ProposeError> {
         self.execute_with(application::codec::<A>(), command, None).await
     }
@@ -231,7 +232,7 @@ impl<A: Application> Replica<Simple<A>> {
 impl<R, M: StateMachine<Reply = Option<R>>> Replica<M> {
     /// Encodes a command for the cluster's current application version, and proposes it. With `own_term`, only this
     /// replica may append it, and only in that term.
-    async fn execute_with<C: Serialize + DeserializeOwned>(
+    async fn execute_with<C: Encodable>(
         &self,
         codec: Codec<C>,
         command: &C,

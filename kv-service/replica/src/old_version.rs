@@ -2,11 +2,9 @@
 
 use std::{fmt, io};
 
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-
 use super::application::Application;
 use super::commands::OldCommands;
+use super::encodable::Encodable;
 use super::fingerprint::Fingerprint;
 use super::shape::Shape;
 use super::state_stream::{self, StateReader};
@@ -32,11 +30,11 @@ impl<A: Application> StateCodec<A> for Native {
     }
 
     fn digest(&self, state: &A) -> Option<u64> {
-        Fingerprint::default_digest(state)
+        Fingerprint::of_state(state)
     }
 
     fn shape(&self) -> Shape {
-        Shape::of::<A>()
+        Shape::of_stored::<A>()
     }
 }
 
@@ -45,9 +43,7 @@ struct Converted<From, To> {
     to_old: To,
 }
 
-impl<A, Old: Serialize + DeserializeOwned, From: Fn(Old) -> A, To: Fn(&A) -> Old> StateCodec<A>
-    for Converted<From, To>
-{
+impl<A, Old: Encodable, From: Fn(Old) -> A, To: Fn(&A) -> Old> StateCodec<A> for Converted<From, To> {
     fn read(&self, reader: &mut StateReader<'_>) -> Result<A, String> {
         reader.decode().map(&self.from_old)
     }
@@ -57,11 +53,11 @@ impl<A, Old: Serialize + DeserializeOwned, From: Fn(Old) -> A, To: Fn(&A) -> Old
     }
 
     fn digest(&self, state: &A) -> Option<u64> {
-        Fingerprint::default_digest(&(self.to_old)(state))
+        Fingerprint::of_state(&(self.to_old)(state))
     }
 
     fn shape(&self) -> Shape {
-        Shape::of::<Old>()
+        Shape::of_stored::<Old>()
     }
 }
 
@@ -78,7 +74,7 @@ impl<A: Application> OldVersion<A> {
     /// Sets the conversions between the current and old command types. `to_old` returns `None` for a command that the old
     /// version cannot express, which [`execute`](super::Replica::execute) then rejects. If the state's type changed too,
     /// also call [`state`](Self::state).
-    pub fn commands<Old: Serialize + DeserializeOwned>(
+    pub fn commands<Old: Encodable>(
         from_old: impl Fn(Old) -> A::Command + 'static,
         to_old: impl Fn(&A::Command) -> Option<Old> + 'static,
     ) -> Self {
@@ -87,7 +83,7 @@ impl<A: Application> OldVersion<A> {
 
     /// Sets the conversions between the current and old state types. The round trip must be lossless for every state
     /// reachable through old-version commands, so only new-version commands may modify a new field.
-    pub fn state<Old: Serialize + DeserializeOwned>(
+    pub fn state<Old: Encodable>(
         self,
         from_old: impl Fn(Old) -> A + 'static,
         to_old: impl Fn(&A) -> Old + 'static,

@@ -20,9 +20,11 @@ use std::collections::{BTreeSet, VecDeque};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::encodable::{Encodable, Loaded};
 pub(super) use compare::Changes;
 
 /// A table of records. Record 0 is the root type. Records refer to each other by index, which allows recursive types.
+/// A type with its own encoding has no records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Shape {
     records: Vec<Vec<Field>>,
@@ -67,6 +69,14 @@ const BYTE: Kind = Kind::Integer { is_signed: false, bits: 8 };
 impl Shape {
     pub(super) fn of<T: DeserializeOwned>() -> Self {
         trace::shape_of(probe::expected_at::<T>)
+    }
+
+    pub(super) fn of_stored<T: Encodable>() -> Self {
+        if T::IS_SERDE { Self::of::<Loaded<T>>() } else { Self { records: Vec::new() } }
+    }
+
+    const fn is_postcard(&self) -> bool {
+        !self.records.is_empty()
     }
 
     /// Returns the record at `position`, or an empty record if there is none. A shape read from a file or a peer may

@@ -1,7 +1,7 @@
 //! Streams the application state to and from a snapshot, without buffering the whole encoding in memory.
 //!
 //! ```text
-//! snapshot   header, from version 2 on | state (postcard) | length of the state u64 | MAGIC u64
+//! snapshot   header, from version 2 on | state, see `encodable` | length of the state u64 | MAGIC u64
 //! header     0xff [20] | MAGIC u64 | version u32
 //! ```
 //! Integers are little-endian. The header cannot be mistaken for the state, because it is not a valid postcard varint.
@@ -14,9 +14,9 @@ use std::io::{self, BufWriter, Read, Write};
 
 use postcard::ser_flavors::Flavor;
 use postcard::{SerializerError, UnexpectedEnd};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::Deserialize;
 
+use super::encodable::{Encodable, Loaded, Stored};
 use super::encoding::{MAGIC, PostcardError, Unencodable, warn_trailing_bytes};
 use deserializer::{BorrowArena, Source};
 
@@ -32,18 +32,17 @@ fn trailer(length: u64) -> Vec<u8> {
     [length.to_le_bytes(), MAGIC.to_le_bytes()].concat()
 }
 
-pub(super) fn write(state: &impl Serialize, version: u32, out: &mut dyn Write) -> io::Result<()> {
+pub(super) fn write(state: &impl Encodable, version: u32, out: &mut dyn Write) -> io::Result<()> {
+    let unencodable = |reason: Unencodable| io::Error::other(format!("cannot encode the state: {reason}"));
+    let state = Stored::new(state).map_err(unencodable)?;
     if version > 1 {
         out.write_all(&header(version))?;
     }
     let sink = Sink { out: BufWriter::with_capacity(BUFFER_BYTES, &mut *out), bytes: 0 };
-    let length = postcard::serialize_with_flavor(state, sink).map_err(|error| match error {
+    let length = postcard::serialize_with_flavor(&state, sink).map_err(|error| match error {
         // The snapshot store needs the original error to detect a full disk.
         SerializerError::PushError(error) | SerializerError::FinalizeError(error) => error,
-        error => {
-            let reason = Unencodable::Postcard(error.into());
-            io::Error::other(format!("postcard cannot encode the state: {reason}"))
-        }
+        error => unencodable(Unencodable::Postcard(error.into())),
     })?;
     out.write_all(&trailer(length))
 }
@@ -131,10 +130,11 @@ impl<'a> StateReader<'a> {
     }
 
     /// Decodes the state, and reads to the end of the snapshot.
-    pub(super) fn decode<T: DeserializeOwned>(&mut self) -> Result<T, String> {
+    pub(super) fn decode<T: Encodable>(&mut self) -> Result<T, String> {
         let arena = BorrowArena::default();
-        let value = T::deserialize(&mut Source::new(self, &arena))
-            .map_err(|error| PostcardError::from(error).to_string())?;
+        let value = Loaded::deserialize(&mut Source::new(self, &arena))
+            .map_err(|error| PostcardError::from(error).to_string())?
+            .value()?;
         let used = self.position();
         self.cursor = self.buffer.len();
         while self.refill() {
@@ -159,19 +159,19 @@ impl<'a> StateReader<'a> {
 
 #[cfg(test)]
 mod tests {
-    use serde::{Deserialize, Deserializer};
+    use serde::Deserializer;
 
     use super::*;
 
     const TRAILER: &[u8] = b"\x02\0\0\0\0\0\0\0\xf7kv-app1";
 
-    fn encode(state: &impl Serialize, version: u32) -> Vec<u8> {
+    fn encode(state: &impl Encodable, version: u32) -> Vec<u8> {
         let mut bytes = Vec::new();
         write(state, version, &mut bytes).expect("the state is plain data");
         bytes
     }
 
-    fn read<T: DeserializeOwned>(mut bytes: &[u8]) -> Result<(u32, T), String> {
+    fn read<T: Encodable>(mut bytes: &[u8]) -> Result<(u32, T), String> {
         let mut state = StateReader::new(&mut bytes);
         state.decode().map(|value| (state.version, value))
     }
@@ -219,7 +219,7 @@ mod tests {
 
     #[test]
     fn a_type_can_borrow_its_text_while_it_is_decoded() {
-        #[derive(Debug, PartialEq)]
+        #[derive(Debug, PartialEq, serde::Serialize)]
         struct Parsed(u32);
         impl<'de> Deserialize<'de> for Parsed {
             fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {

@@ -12,11 +12,11 @@ use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Write};
 
 use raft_core::types::{EntryId, LogIndex, Term};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use super::DatabaseView;
 use crate::digest::skipped_field;
-use crate::encoding::{self, PostcardError, UNSUPPORTED, Unencodable};
+use crate::encodable::{Encodable, Stored};
+use crate::encoding::{self, UNSUPPORTED, Unencodable};
 
 const BUFFER_BYTES: usize = 64 << 10;
 const MAX_HEADER_FRAME_BYTES: u64 = 16;
@@ -58,28 +58,30 @@ impl SnapshotWriter<'_> {
     /// an enum.
     ///
     /// # Errors
-    /// The disk has failed, the replica is stopping, or postcard cannot encode or decode the value.
-    pub fn checked_record<T: Serialize + DeserializeOwned>(&mut self, record: &T) -> io::Result<()> {
-        self.emit_record(record, encoding::encode(record).map_err(unencodable))
+    /// The disk has failed, the replica is stopping, or the value cannot be encoded or decoded.
+    pub fn checked_record<T: Encodable>(&mut self, record: &T) -> io::Result<()> {
+        let skipped = T::IS_SERDE.then(|| self.skipped_field(&Stored::Serde(record))).flatten();
+        self.emit_record(skipped, encoding::encode(record).map_err(unencodable))
     }
 
-    /// Like [`checked_record`](Self::checked_record), but for a value that borrows its data. The value is not
+    /// Like [`checked_record`](Self::checked_record), but for a serde value that borrows its data. The value is not
     /// decoded, so a type that postcard cannot read, such as an untagged enum, fails only in `restore`.
     ///
     /// # Errors
     /// The disk has failed, the replica is stopping, postcard cannot encode the value, or
     /// `skip_serializing_if` omits a named field.
     pub fn record(&mut self, record: &impl Serialize) -> io::Result<()> {
-        self.emit_record(record, encode(record))
+        self.emit_record(self.skipped_field(record), encode(record))
     }
 
-    fn emit_record(&mut self, record: &impl Serialize, encoded: io::Result<Vec<u8>>) -> io::Result<()> {
-        let written = if self.purpose == Purpose::Snapshot
-            && let Some(field) = skipped_field(record)
-        {
-            Err(unencodable(format!("the field `{field}` is skipped. {UNSUPPORTED}")))
-        } else {
-            encoded.and_then(|bytes| (self.emit)(&bytes))
+    fn skipped_field(&self, record: &impl Serialize) -> Option<&'static str> {
+        (self.purpose == Purpose::Snapshot).then(|| skipped_field(record))?
+    }
+
+    fn emit_record(&mut self, skipped: Option<&str>, encoded: io::Result<Vec<u8>>) -> io::Result<()> {
+        let written = match skipped {
+            Some(field) => Err(unencodable(format!("the field `{field}` is skipped. {UNSUPPORTED}"))),
+            None => encoded.and_then(|bytes| (self.emit)(&bytes)),
         };
         written.map_err(|error| latch_error(&mut self.error, error))
     }
@@ -197,15 +199,15 @@ impl<'a> SnapshotReader<'a> {
     ///
     /// # Errors
     /// If the disk read fails, or the record does not decode as `T`.
-    pub fn record<T: DeserializeOwned>(&mut self) -> io::Result<Option<T>> {
+    pub fn record<T: Encodable>(&mut self) -> io::Result<Option<T>> {
         let Some(payload) = self.remaining_payload()? else { return Ok(None) };
-        let reason = match postcard::take_from_bytes(payload) {
+        let reason = match encoding::take(payload) {
             Ok((record, [])) => {
                 self.position = self.frame.len();
                 return Ok(Some(record));
             }
             Ok((_, rest)) => format!("{} bytes are left over", rest.len()),
-            Err(error) => PostcardError::from(error).to_string(),
+            Err(error) => error.without_advice(),
         };
         let message = format!(
             "a version {} snapshot record does not decode as `{}` ({reason}): `restore` must read the types that `freeze` \
@@ -340,7 +342,7 @@ mod tests {
 
     #[test]
     fn a_restore_that_ignores_errors_gets_no_entry_id() {
-        fn restore_ignoring_errors<T: DeserializeOwned>(mut bytes: &[u8]) -> io::Result<EntryId> {
+        fn restore_ignoring_errors<T: Encodable>(mut bytes: &[u8]) -> io::Result<EntryId> {
             let mut snapshot = SnapshotReader::open(&mut bytes)?;
             while let Ok(Some(_)) = snapshot.record::<T>() {}
             snapshot.finish()
@@ -398,7 +400,7 @@ mod tests {
 
     #[test]
     fn a_checked_record_must_decode() {
-        fn view<T: Serialize + DeserializeOwned + Send + 'static>(row: T) -> DatabaseView {
+        fn view<T: Encodable + Send + 'static>(row: T) -> DatabaseView {
             Box::new(move |out| Ok(out.checked_record(&row).map(|()| LAST)?))
         }
         #[derive(Serialize, serde::Deserialize)]

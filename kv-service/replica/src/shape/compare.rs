@@ -45,6 +45,11 @@ fn summarize(changes: &[String]) -> Option<String> {
 }
 
 pub(super) fn changes(name: &str, writer: &Shape, reader: &Shape) -> Changes {
+    if writer.is_postcard() != reader.is_postcard() {
+        let direction = if writer.is_postcard() { "from" } else { "to" };
+        let change = format!("the encoding of `{name}` has changed {direction} postcard");
+        return Changes { misread: vec![change], ..Changes::default() };
+    }
     Comparer::new(writer, reader).run(name, 0, 0)
 }
 

@@ -16,7 +16,7 @@ use raft_core::types::LogIndex;
 use super::text::truncated_debug;
 use super::{Cause, Transition};
 use crate::application::{Application, Simple, codec, snapshot_view};
-use crate::encoding::{UNSUPPORTED, append_trailer, encode};
+use crate::encoding::{append_trailer, encode};
 use crate::ending::panic_message;
 
 /// The number of replays used to rule out nondeterminism. One is not enough, because a hash map can have the same
@@ -27,8 +27,8 @@ const NOT_DETERMINISTIC: &str = "`apply` and the initial state must depend only 
     HashMap or HashSet (use a BTreeMap), and do not read a clock, a random number or the environment: put such values \
     into the command";
 
-const WRONG_SNAPSHOT: &str = "Serialize and Deserialize must keep every field, so look for #[serde(skip)] and for \
-    hand-written implementations";
+const WRONG_SNAPSHOT: &str = "The encoding must keep every field, so look for #[serde(skip)] and for hand-written \
+    implementations";
 
 type Invariant<A> = (String, Box<dyn Fn(&Transition<'_, A>) -> bool + Send + Sync>);
 type Generator<A> = Box<dyn Fn(&mut Dice, &A) -> <A as Application>::Command + Send + Sync>;
@@ -120,7 +120,7 @@ impl<A: Comparable> History<A> {
         encode(&command).map_err(|error| Finding {
             cause: Cause::Encoding,
             description: format!(
-                "postcard cannot encode and decode the command {}: {error}",
+                "cannot encode and decode the command {}: {error}",
                 truncated_debug(&command)
             ),
         })?;
@@ -218,8 +218,7 @@ impl<A: Comparable> History<A> {
 
     /// Writes a snapshot, and checks that this program loads the same state from it.
     pub(super) fn checked_snapshot(&self, state: &A, version: u32) -> Result<Vec<u8>, Finding> {
-        let bytes = save(state, version)
-            .map_err(|error| wrong_snapshot(&format!("postcard serialization failed: {error}")))?;
+        let bytes = save(state, version).map_err(|error| wrong_snapshot(&error))?;
         let loaded = self.load(&bytes).map_err(|error| wrong_snapshot(&error))?;
         if loaded != *state {
             let (saved, loaded) = (truncated_debug(state), truncated_debug(&loaded));
@@ -293,6 +292,6 @@ fn nondeterminism(difference: &str) -> Finding {
 pub(super) fn wrong_snapshot(what: &str) -> Finding {
     Finding {
         cause: Cause::Snapshot,
-        description: format!("the snapshot is wrong: {what}\n{WRONG_SNAPSHOT}. {UNSUPPORTED}"),
+        description: format!("the snapshot is wrong: {what}\n{WRONG_SNAPSHOT}"),
     }
 }

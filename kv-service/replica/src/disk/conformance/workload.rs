@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use raft_core::state_machine::ApplyError;
 use raft_core::types::{EntryId, LogIndex, Term};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
 use super::{CheckResult, Rule};
 use crate::disk::snapshot::{self, Header};
 use crate::disk::{Batch, DatabaseView, DiskApplication, SnapshotReader};
-use crate::encoding::{PostcardError, encode};
+use crate::encodable::Encodable;
+use crate::encoding::{encode, take};
 
 pub(super) const ENTRIES: usize = 120;
 const ENTRIES_PER_TERM: usize = 25;
@@ -31,9 +31,7 @@ pub(super) const fn entry_id(index: usize) -> EntryId {
 }
 
 impl Log {
-    pub(super) fn generate<C: Serialize + DeserializeOwned>(
-        mut command: impl FnMut(u64) -> C,
-    ) -> CheckResult<Self> {
+    pub(super) fn generate<C: Encodable>(mut command: impl FnMut(u64) -> C) -> CheckResult<Self> {
         let mut entries = Vec::new();
         for index in 1..=ENTRIES {
             let encoded = (index % ENTRIES_PER_TERM != 1).then(|| encode(&command(index as u64)));
@@ -51,7 +49,7 @@ impl Log {
     ) -> Result<Vec<A::Reply>, ApplyError> {
         let mut commands = Vec::new();
         for bytes in self.0[after..through].iter().flatten() {
-            commands.push((A::VERSION, postcard::from_bytes(bytes).map_err(PostcardError::from)?));
+            commands.push((A::VERSION, take(bytes)?.0));
         }
         let count = commands.len();
         let last = entry_id(through);
