@@ -12,6 +12,7 @@ mod background;
 mod effects;
 mod proposals;
 mod schedule;
+mod snapshot_guard;
 mod snapshot_stagger;
 mod state_job;
 mod unreadable;
@@ -20,6 +21,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use snapshot_guard::SnapshotGuard;
 pub use state_job::{Look, StateJob, StateJobDone};
 
 use crate::block::{Block, BlockBuilder, EntryKind};
@@ -285,7 +287,7 @@ where
             tickets_ahead: BTreeSet::new(),
             reads_ahead: VecDeque::new(),
             outcomes: Vec::new(),
-            observers: Observers { applied: None, unclaimed: None, discarded: None },
+            observers: Observers { applied: None, unclaimed: None, discarded: None, snapshot_guard: None },
             effects: Vec::new(),
             max_batch_bytes,
             max_entry_bytes,

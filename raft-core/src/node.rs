@@ -146,7 +146,7 @@ pub use metrics::Metrics;
 pub use submitted::Submitted;
 
 use crate::block::Block;
-use crate::driver::{Applied, Driver, Parts};
+use crate::driver::{Applied, Driver, Parts, SnapshotGuard};
 use crate::error::{Halt, StartError};
 use crate::state_machine::StateMachine;
 use crate::storage::{LogEvent, LogStore, Sink, SnapshotEvent, SnapshotStore};
@@ -244,6 +244,8 @@ pub struct Hooks<M: StateMachine> {
     /// If this node creates a cluster, its first election follows this term. A random term makes the cluster's entry ids
     /// differ from those of other clusters, so that a node refuses their on-disk states.
     pub founding_term: Term,
+    /// Decides whether a peer may receive this node's snapshot. See [`Driver::guard_snapshots`].
+    pub snapshot_guard: Option<SnapshotGuard>,
 }
 
 /// A log index, and the read to run once that index is applied. Without the `Sync` bound, [`Hooks`] would not be
@@ -260,6 +262,7 @@ impl<M: StateMachine> Default for Hooks<M> {
             drops_in_background: false,
             initial_read: None,
             founding_term: Term(1),
+            snapshot_guard: None,
         }
     }
 }
@@ -284,6 +287,9 @@ where
 {
     let mut driver = Driver::new(hooks.clock.now(), parts)?;
     driver.set_founding_term(hooks.founding_term);
+    if let Some(guard) = &hooks.snapshot_guard {
+        driver.guard_snapshots(Arc::clone(guard));
+    }
     let drops_in_background = hooks.drops_in_background;
     let (mut event_loop, handle) = EventLoop::new(driver, hooks, mpsc::channel(REQUEST_QUEUE), events);
     if !drops_in_background {

@@ -53,7 +53,7 @@ pub struct Options {
     ///
     /// With the default value, a [`Driver`](crate::Driver) keeps more entries if they follow the second-newest snapshot
     /// and are together no larger than the newest one. They are on disk anyway, in case that snapshot becomes corrupt.
-    /// Any other value is exact.
+    /// Any other value turns that off, but a leader still keeps entries for its peers, see `max_lag_bytes`.
     pub retained_entries: u64,
     /// A leader keeps the entries that a reachable peer still needs, as long as the peer is less than this many
     /// bytes behind the second-newest snapshot. For example, while a peer installs a snapshot, the leader keeps

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::proposals::Decision;
 use super::unreadable::ReadErrorFlag;
-use super::{Applied, Driver, MAX_WAITING_READS, Outcome, StateJobDone};
+use super::{Applied, Driver, MAX_WAITING_READS, Outcome, SnapshotGuard, StateJobDone};
 use crate::block::Block;
 use crate::error::{Halt, ProposeError, ReadError};
 use crate::membership::configuration::Configuration;
@@ -150,14 +150,8 @@ where
     }
 
     fn send_snapshot(&mut self, now: Time, to: NodeId, term: Term) {
-        match self.snapshots.source() {
-            Some((info, source)) => {
-                self.transport.send_snapshot(
-                    to,
-                    SnapshotOffer { term, info },
-                    self.snapshot_unreadable.observe(source),
-                );
-            }
+        match self.snapshot_for_peer() {
+            Some((info, source)) => self.transport.send_snapshot(to, SnapshotOffer { term, info }, source),
             None => {
                 self.raft.step(now, Input::SnapshotSent { to, complete: false });
                 self.has_new_input = true;
@@ -362,6 +356,7 @@ pub(super) struct Observers<R> {
     pub(super) unclaimed: Option<Sink<Applied<R>>>,
     /// Receives state copies that are no longer needed.
     pub(super) discarded: Option<Sink<Box<dyn Send>>>,
+    pub(super) snapshot_guard: Option<SnapshotGuard>,
 }
 
 impl<R> Observers<R> {
