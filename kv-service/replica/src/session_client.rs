@@ -1,7 +1,10 @@
 //! The client half of [`Sessions`](super::Sessions): numbers the requests, and repeats each until it has a reply.
 
+use std::any::Any;
 use std::time::Duration;
 
+use raft_core::error::ProposeError;
+use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::SessionId;
@@ -14,6 +17,10 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 ///
 /// Such a function makes one attempt, on any replica. It returns `Ok` with whatever the replica has replied, including a
 /// [`SessionError`](super::SessionError), and `Err` if there was no reply. It must limit its own wait.
+///
+/// To survive a crash, serialize the client together with the request that it is about to send. After the restart,
+/// deserialize it and send that same request first: it gets the same number, and so is executed once. Only one copy of a
+/// client may be in use.
 ///
 /// ```
 /// use std::time::Duration;
@@ -38,11 +45,15 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct SessionClient {
+    // Applications store this type, so its encoding must never change.
     id: SessionId,
     last_request: u64,
     patience: Duration,
+    /// Whether the next request is certainly new. The process that saved the client may have sent it already.
+    #[serde(skip)]
+    is_next_new: bool,
 }
 
 impl SessionClient {
@@ -50,14 +61,14 @@ impl SessionClient {
     /// is repeated for as long as `patience`.
     ///
     /// # Errors
-    /// That of the last attempt.
-    pub async fn open<E, F: Future<Output = Result<SessionId, E>>>(
+    /// As for [`call`](Self::call).
+    pub async fn open<E: 'static, F: Future<Output = Result<SessionId, E>>>(
         patience: Duration,
         mut send: impl FnMut(u64) -> F,
     ) -> Result<Self, E> {
         let nonce = rand::random();
-        let id = retry(patience, || send(nonce)).await?;
-        Ok(Self { id, last_request: 0, patience })
+        let id = retry(patience, false, || send(nonce)).await?;
+        Ok(Self { id, last_request: 0, patience, is_next_new: true })
     }
 
     /// The session, for [`Sessions::close`](super::Sessions::close).
@@ -70,27 +81,45 @@ impl SessionClient {
     /// [`Sessions::apply`](super::Sessions::apply).
     ///
     /// # Errors
-    /// That of the last attempt. As after a cancellation, the request is then executed at most once, and never after the
-    /// session's next one.
-    pub async fn call<R, E, F: Future<Output = Result<R, E>>>(
+    /// A [`ProposeError`] means what it does for [`execute`](super::Replica::execute): it is `Unknown` if any attempt may
+    /// have been applied. A command that is too large or cannot be encoded is not repeated.
+    ///
+    /// Any other type of error is that of the last attempt, and says nothing about earlier ones. As after `Unknown` or a
+    /// cancellation, the request is then executed at most once, and never after the session's next one.
+    pub async fn call<R, E: 'static, F: Future<Output = Result<R, E>>>(
         &mut self,
         mut send: impl FnMut(SessionId, u64) -> F,
     ) -> Result<R, E> {
         self.last_request += 1;
-        retry(self.patience, || send(self.id, self.last_request)).await
+        let is_in_doubt = !std::mem::replace(&mut self.is_next_new, true);
+        retry(self.patience, is_in_doubt, || send(self.id, self.last_request)).await
     }
 }
 
-async fn retry<R, E, F: Future<Output = Result<R, E>>>(
+/// `is_in_doubt` is whether an earlier attempt may have been applied.
+async fn retry<R, E: 'static, F: Future<Output = Result<R, E>>>(
     patience: Duration,
+    mut is_in_doubt: bool,
     mut attempt: impl FnMut() -> F,
 ) -> Result<R, E> {
     let began = Instant::now();
     let mut delay = MIN_RETRY_DELAY;
     loop {
         match attempt().await {
-            Err(_) if began.elapsed() < patience => {}
-            outcome => return outcome,
+            Ok(reply) => return Ok(reply),
+            Err(mut error) => {
+                let mut is_final = began.elapsed() >= patience;
+                if let Some(error) = (&mut error as &mut dyn Any).downcast_mut::<ProposeError>() {
+                    is_final |= matches!(error, ProposeError::TooLarge { .. } | ProposeError::Unencodable);
+                    is_in_doubt |= *error == ProposeError::Unknown;
+                    if is_in_doubt {
+                        *error = ProposeError::Unknown;
+                    }
+                }
+                if is_final {
+                    return Err(error);
+                }
+            }
         }
         sleep(delay).await;
         delay = MAX_RETRY_DELAY.min(2 * delay);
@@ -115,5 +144,43 @@ mod tests {
         assert_eq!(client.call(unanswered).await, Err("no reply"));
         assert!(attempts.len() > 5 && attempts.iter().all(|attempt| *attempt == (7, 1)), "{attempts:?}");
         assert_eq!(client.call(|_, request| ready(Ok::<_, ()>(request))).await, Ok(2));
+    }
+
+    const NO_LEADER: ProposeError = ProposeError::NotLeader { leader: None };
+
+    async fn client() -> SessionClient {
+        SessionClient::open(Duration::from_secs(5), |_| ready(Ok::<_, ()>(7))).await.unwrap()
+    }
+
+    /// The attempts fail with `errors`, and later ones find no leader.
+    async fn fail(client: &mut SessionClient, errors: &[ProposeError]) -> ProposeError {
+        let mut errors = errors.iter().copied();
+        client.call(|_, _| ready(Err::<(), _>(errors.next().unwrap_or(NO_LEADER)))).await.unwrap_err()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_error_is_definite_only_if_that_of_every_attempt_is() {
+        let mut client = client().await;
+        let too_large = ProposeError::TooLarge { found: 2, limit: 1 };
+        assert_eq!(fail(&mut client, &[NO_LEADER, ProposeError::Unknown]).await, ProposeError::Unknown);
+        assert_eq!(fail(&mut client, &[ProposeError::Stopped]).await, NO_LEADER);
+        assert_eq!(fail(&mut client, &[too_large]).await, too_large);
+        assert_eq!(fail(&mut client, &[ProposeError::Unknown, too_large]).await, ProposeError::Unknown);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_resumed_client_repeats_the_number_of_the_request_that_was_in_doubt() {
+        let mut client = client().await;
+        fail(&mut client, &[]).await;
+        let saved = postcard::to_vec(&client).unwrap();
+        assert_eq!(saved, [7, 1, 5, 0]);
+        let resume = || postcard::from_bytes::<SessionClient>(&saved).unwrap();
+        assert_eq!(
+            resume().call(|session, request| ready(Ok::<_, ()>((session, request)))).await,
+            Ok((7, 2))
+        );
+        let mut resumed = resume();
+        assert_eq!(fail(&mut resumed, &[]).await, ProposeError::Unknown);
+        assert_eq!(fail(&mut resumed, &[]).await, NO_LEADER);
     }
 }

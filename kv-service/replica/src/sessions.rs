@@ -156,17 +156,66 @@ impl<R: Clone> Sessions<R> {
         request: u64,
         execute: impl FnOnce() -> Result<R, E>,
     ) -> Result<Result<R, SessionError>, E> {
-        let Some(session) = self.sessions.get_mut(&id) else { return Ok(Err(SessionError::Expired)) };
-        let reply = match &session.latest {
-            Some((latest, _)) if request < *latest => return Ok(Err(SessionError::Superseded)),
-            Some((latest, reply)) if request == *latest => reply.clone(),
-            _ => session.latest.insert((request, execute()?)).1.clone(),
+        let reply = match self.earlier_reply(id, request) {
+            Ok(Some(reply)) => reply,
+            Ok(None) => execute()?,
+            Err(error) => return Ok(Err(error)),
         };
-        self.clock += 1;
-        self.by_use.remove(&session.used_at);
-        self.by_use.insert(self.clock, id);
-        session.used_at = self.clock;
-        Ok(Ok(reply))
+        Ok(Ok(self.record(id, request, reply)))
+    }
+
+    /// Like [`apply`](Self::apply), but lends the whole `state` to `execute`, which can then call its methods. `sessions`
+    /// selects the field that holds the sessions.
+    ///
+    /// ```
+    /// # mod kv_service { pub use kv_service_replica as replica; }
+    /// use kv_service::replica::Sessions;
+    ///
+    /// #[derive(Default)]
+    /// struct Seats { sessions: Sessions<u64>, sold: u64 }
+    ///
+    /// impl Seats {
+    ///     fn sell(&mut self) -> u64 { self.sold += 1; self.sold }
+    /// }
+    ///
+    /// let mut seats = Seats::default();
+    /// let ann = seats.sessions.open(0x5eed);
+    /// for _attempt in 0..3 {
+    ///     assert_eq!(Sessions::apply_to(&mut seats, |seats| &mut seats.sessions, ann, 1, Seats::sell), Ok(1));
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    /// [`SessionError`]: `execute` was not called.
+    pub fn apply_to<S>(
+        state: &mut S,
+        sessions: impl Fn(&mut S) -> &mut Self,
+        id: SessionId,
+        request: u64,
+        execute: impl FnOnce(&mut S) -> R,
+    ) -> Result<R, SessionError> {
+        let reply = sessions(state).earlier_reply(id, request)?.unwrap_or_else(|| execute(state));
+        Ok(sessions(state).record(id, request, reply))
+    }
+
+    /// Returns `None` for a new request.
+    fn earlier_reply(&self, id: SessionId, request: u64) -> Result<Option<R>, SessionError> {
+        match &self.sessions.get(&id).ok_or(SessionError::Expired)?.latest {
+            Some((latest, _)) if request < *latest => Err(SessionError::Superseded),
+            Some((latest, reply)) if request == *latest => Ok(Some(reply.clone())),
+            _ => Ok(None),
+        }
+    }
+
+    fn record(&mut self, id: SessionId, request: u64, reply: R) -> R {
+        // The request itself may have closed or evicted its session.
+        if let Some(session) = self.sessions.get_mut(&id) {
+            self.clock += 1;
+            self.by_use.remove(&session.used_at);
+            self.by_use.insert(self.clock, id);
+            *session = Session { used_at: self.clock, latest: Some((request, reply.clone())) };
+        }
+        reply
     }
 }
 
