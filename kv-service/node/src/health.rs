@@ -43,6 +43,7 @@ pub enum ProblemKind {
     ClusterStuck,
     CommandTooNew,
     TaskPanicked,
+    UnreliableDigest,
 }
 
 impl ProblemKind {
@@ -74,6 +75,7 @@ impl ProblemKind {
             Self::ClusterStuck => "cluster_stuck",
             Self::CommandTooNew => "command_too_new",
             Self::TaskPanicked => "task_panicked",
+            Self::UnreliableDigest => "unreliable_digest",
         }
     }
 }

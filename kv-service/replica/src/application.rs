@@ -2,18 +2,19 @@
 //! [`StateMachine`].
 
 use std::any::Any;
-use std::io::{self, Read, Write};
+use std::io::Read;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use raft_core::block::{Block, EntryKind};
 use raft_core::configuration::Configuration;
-use raft_core::snapshot::{SnapshotCheck, SnapshotView};
+use raft_core::snapshot::SnapshotView;
 use raft_core::state_machine::{ApplyError, Digester, StateMachine};
 
 use super::commands::{self, Codec, decode_error};
+use super::comparison::sample;
 use super::encodable::Encodable;
-use super::encoding::{SKIPPED_VARIANT, UNSUPPORTED, variant_checksum};
 use super::ending::panic_message;
+use super::frozen_state::snapshot_view;
 use super::old_version::{Native, OldVersion, StateCodec};
 use super::schemas::Reflection;
 use super::shape::Shapes;
@@ -27,8 +28,8 @@ use super::versions;
 ///
 /// The state and the commands derive serde's `Serialize` and `Deserialize`, or choose [their own encoding](Encodable).
 ///
-/// The replica clones the state for each snapshot and each [digest](Self::state_digest). Commands and reads wait for the
-/// clone, so a large state should share its data with its clones, through `Arc` or a persistent map.
+/// Commands and reads wait while the replica encodes the state for a snapshot, or clones it for a
+/// [digest](Self::state_digest). For a large state, see [`CLONES_ARE_INDEPENDENT`](Self::CLONES_ARE_INDEPENDENT).
 pub trait Application: Clone + Encodable + Send + 'static {
     /// The type of the commands that change the state.
     type Command: Encodable;
@@ -43,6 +44,14 @@ pub trait Application: Clone + Encodable + Send + 'static {
     /// change, and implement [`old_version`](Self::old_version). A cluster starts at version 1, and moves to a newer
     /// version once all members support it.
     const VERSION: u32 = 1;
+
+    /// Declares that applying commands never changes an earlier clone of the state. Snapshots and backups are then encoded
+    /// from a clone in the background, so commands wait only for `clone`.
+    ///
+    /// Set it for a large state whose clones are cheap, because they share immutable data through `Arc`, `bytes::Bytes` or
+    /// a persistent map. It is false for serialized data behind `Arc<Mutex<_>>`, which the
+    /// simulation detects. A replica that sees such a clone change discards the snapshot.
+    const CLONES_ARE_INDEPENDENT: bool = false;
 
     /// Applies a command with the semantics of `version`, the cluster's version when the command was proposed. Around an
     /// upgrade, an old-version command may appear in the log after new-version commands.
@@ -64,7 +73,8 @@ pub trait Application: Clone + Encodable + Send + 'static {
 
     /// Returns the digest that replicas compare to detect divergence while the cluster is at `version`, or `None` to
     /// skip the comparison. Runs in the background on a clone. Equal states must have the same digest in every binary
-    /// that supports `version`.
+    /// that supports `version`. If a decoded copy of the state has another digest, the replica stops comparing, and reports
+    /// that in [`problem`](super::Replica::problem). That check misses a digest that varies only between processes.
     ///
     /// The default converts the state to its type for that version and calls [`digest_of`](super::digest_of), which
     /// ignores element order in all collections, even a `Vec`. If two states differ only in the order of the bytes
@@ -108,16 +118,16 @@ impl<A: Application> StateMachine for Simple<A> {
     }
 
     fn reflection(&self) -> Option<Box<dyn Any>> {
-        Some(Box::new(Reflection(shapes::<A>)))
+        Some(Box::new(Reflection { shapes: shapes::<A>, sample: sample::of_application::<A> }))
     }
 
     fn freeze(&self) -> Box<dyn SnapshotView> {
-        snapshot_view(self.0.clone(), A::VERSION)
+        snapshot_view(&self.0, A::VERSION)
     }
 
     /// Uses the format of the cluster's version, so that members on the old binary can load the snapshot.
     fn freeze_for(&self, members: &Configuration) -> Box<dyn SnapshotView> {
-        snapshot_view(self.0.clone(), versions::application_version(members).unwrap_or(A::VERSION))
+        snapshot_view(&self.0, versions::application_version(members).unwrap_or(A::VERSION))
     }
 
     fn prepare_digest(&self, version: u32) -> Option<Digester> {
@@ -135,7 +145,7 @@ pub(super) const fn codec<A: Application>() -> Codec<A::Command> {
     Codec { newest: A::VERSION, old_version: |version| A::old_version(version).map(|old| old.commands) }
 }
 
-fn conversions<A: Application>(version: u32) -> Result<Option<OldVersion<A>>, String> {
+pub(super) fn conversions<A: Application>(version: u32) -> Result<Option<OldVersion<A>>, String> {
     commands::conversions(version, A::VERSION, A::old_version)
 }
 
@@ -148,61 +158,13 @@ pub(super) fn shapes<A: Application>(version: u32) -> Option<Shapes> {
     Some(Shapes { command: codec::<A>().shape(version)?, state: state_codec::<A>(version).ok()?.shape() })
 }
 
-fn read_state<A: Application>(reader: &mut dyn Read) -> Result<A, ApplyError> {
+pub(super) fn read_state<A: Application>(reader: &mut dyn Read) -> Result<A, ApplyError> {
     let mut input = StateReader::new(reader);
     let version = input.version;
     let state = state_codec(version)
         .and_then(|codec| codec.read(&mut input).map_err(|reason| decode_error(version, &reason)));
     input.error.map_or(Ok(()), Err)?;
     Ok(state.map_err(|reason| format!("the state in the snapshot {reason}"))?)
-}
-
-/// Returns a view that serializes `state` in the format of `version`.
-pub(super) fn snapshot_view<A: Application>(state: A, version: u32) -> Box<dyn SnapshotView> {
-    Box::new(FrozenState { state: StateCopy::new(state), version })
-}
-
-/// A copy of the state for a snapshot. Every snapshot is test-decoded, because an undecodable snapshot would stop the
-/// replica permanently once the log is compacted.
-struct FrozenState<A> {
-    state: StateCopy<A>,
-    version: u32,
-}
-
-/// Checks that a snapshot decodes. `expected` is the original state's checksum from `digest::variant_checksum`.
-fn verify_snapshot<A: Application>(written: &mut dyn Read, expected: Option<u64>) -> io::Result<()> {
-    let state = read_state::<A>(written).map_err(|error| match A::IS_SERDE {
-        true => io::Error::other(format!("{error}. {UNSUPPORTED}")),
-        false => io::Error::other(error),
-    })?;
-    let state = StateCopy::new(state);
-    if expected.is_some() && variant_checksum(&*state) != expected {
-        return Err(io::Error::other(format!("in the state, {SKIPPED_VARIANT}")));
-    }
-    Ok(())
-}
-
-impl<A: Application> SnapshotView for FrozenState<A> {
-    fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
-        let mut bytes = Vec::new();
-        if let Some(check) = self.write_unchecked(&mut bytes)? {
-            check(&mut &bytes[..])?;
-        }
-        out.write_all(&bytes)
-    }
-
-    fn write_unchecked(&self, out: &mut dyn Write) -> io::Result<Option<SnapshotCheck>> {
-        let expected = match conversions::<A>(self.version) {
-            // Skip the variant checksum, because the old type may have different enum variants.
-            Ok(Some(old)) => old.state_codec.write(&*self.state, self.version, out).map(|()| None)?,
-            // `Err` means that this binary does not support the cluster's version, which can happen because every new
-            // cluster starts at version 1. Write the current format in that case too.
-            Ok(None) | Err(_) => {
-                Native.write(&*self.state, A::VERSION, out).map(|()| variant_checksum(&*self.state))?
-            }
-        };
-        Ok(Some(Box::new(move |written| verify_snapshot::<A>(written, expected))))
-    }
 }
 
 #[cfg(test)]

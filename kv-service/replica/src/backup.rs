@@ -50,6 +50,9 @@ pub enum BackupError {
     Refused(String),
 }
 
+const WRONG_STATE: &str =
+    "this replica's state is wrong: back up another replica, and see `Replica::problem`";
+
 impl From<PopulateError> for BackupError {
     fn from(error: PopulateError) -> Self {
         Self::Refused(error.to_string())
@@ -61,11 +64,16 @@ impl<M: StateMachine> Replica<M> {
     /// replaced only after the new one is fsynced and verified. The file is readable only by its owner.
     ///
     /// # Errors
-    /// [`BackupError`]. If this replica's state is suspected to be wrong, overwriting an existing file is an error.
+    /// [`BackupError`]. A replica that knows its state is wrong saves nothing. While the members merely disagree,
+    /// overwriting an existing file is an error.
     pub async fn save_backup(&self, path: impl AsRef<Path>) -> Result<Backup, BackupError> {
         self.proposer.read(Consistency::Linearizable, |_, _| ()).await.map_err(BackupError::Unavailable)?;
         let checked = self.comparison.replay_check.wait_checked();
         self.exit.unless_stopped(checked).await.map_err(BackupError::Unavailable)?;
+        self.require_sound_state(self.proposer.deadline()).await.map_err(|error| match error {
+            ReadError::Diverged => BackupError::Refused(WRONG_STATE.to_owned()),
+            other => BackupError::Unavailable(other),
+        })?;
         if let Some(problem) = self.state_problem() {
             if path.as_ref().exists() {
                 return Err(BackupError::Refused(format!(
@@ -77,12 +85,13 @@ impl<M: StateMachine> Replica<M> {
         }
         let observed = self.node().observe();
         let supported = self.versions.supported;
+        let standing = self.standing.clone();
         let schemas = Arc::clone(&self.schemas);
         let in_use = self.resources.in_use.clone();
         let path = path.as_ref().to_owned();
         // The view may keep a database open, so a stop waits for it. It goes straight to its thread, because the stop
         // must not depend on whether the caller polls this future.
-        let begin = move |state: &M, last| {
+        let begin = move |state: &M, last: EntryId| {
             let members = observed.borrow().configuration.clone()?;
             let version = supported.version_in(&members);
             let head = Head { last, version, shapes: schemas.local_shapes_for([version]) };
@@ -90,7 +99,13 @@ impl<M: StateMachine> Replica<M> {
             let in_use = in_use.subscribe();
             Some(spawn_blocking(move || {
                 let _in_use = in_use;
-                file::write(&path, &head, view).map_err(|source| BackupError::File { path, source })?;
+                // The verdict may arrive while the file is written.
+                let confirm = || match standing.current().may_share(last.index) {
+                    true => Ok(()),
+                    false => Err(io::Error::other(WRONG_STATE)),
+                };
+                file::write(&path, &head, view, confirm)
+                    .map_err(|source| BackupError::File { path, source })?;
                 Ok(Backup { last, version })
             }))
         };
@@ -136,6 +151,8 @@ pub async fn restore_backup(
     }
     let path = path.as_ref().to_owned();
     let Options { dir, name, .. } = options.clone();
+    let client_address =
+        extra.client_address_or(&options.address).map_err(|error| BackupError::Refused(error.to_string()))?;
     let log = extra.log;
     join(spawn_blocking(move || {
         let (Head { last, version, shapes }, state) =
@@ -146,8 +163,8 @@ pub async fn restore_backup(
             role: MemberRole::Voter,
             newest_version,
             name,
-            peer_address: address.clone(),
-            client_address: address,
+            peer_address: address,
+            client_address,
         };
         let term = terms::after(last.term);
         populate(&dir, |directory, staging| {

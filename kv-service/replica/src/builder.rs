@@ -67,6 +67,12 @@ impl ReplicaBuilder {
         self
     }
 
+    /// Tells the other members [where your clients reach this replica](ExtraOptions::client_address).
+    pub fn client_address(mut self, address: impl Into<String>) -> Self {
+        self.extra.client_address = Some(address.into());
+        self
+    }
+
     /// Starts a replica that keeps its state in memory. `application` is the state before the first command, and must be
     /// the same on all replicas. Returns before the cluster has a leader.
     ///

@@ -68,13 +68,14 @@ impl<M: StateMachine> MembershipChanger<M> {
 impl Change {
     fn remaining_steps(&self, members: &Configuration, target_role: MemberRole) -> Vec<MemberChange> {
         let remove = self.remove.filter(|id| members.member(*id).is_some()).map(MemberChange::Remove);
-        let add = self.add.clone().map(|NewMember { id, name, address, newest_version }| {
+        let add = self.add.clone().map(|NewMember { id, name, address, newest_version, client_address }| {
             // A new member votes only after it has caught up, so it never delays a commit. `[Ongaro §4.2.1]`
             let role = match target_role {
                 MemberRole::Voter if !members.quorum().contains(id) => MemberRole::Promotable,
                 target_role => target_role,
             };
-            let (peer_address, client_address) = (address.clone(), address);
+            let client_address = if client_address.is_empty() { address.clone() } else { client_address };
+            let peer_address = address;
             MemberChange::Put(Member { id, role, newest_version, name, peer_address, client_address })
         });
         remove.into_iter().chain(add).collect()

@@ -9,17 +9,20 @@
 //! entry is applied, so a round that waits never delays another. The round before an upgrade needs every member's
 //! digest, so it claims each member in advance, and waits for members that lag.
 //!
+//! A round that finds a new mismatch is repeated as an audit, see `sample`, and only that result counts.
+//!
 //! Every replica also runs a round at startup and at shutdown. Otherwise a fast rolling upgrade could replace all old
 //! binaries before the leader's next round.
 
+mod digests;
 mod round;
+pub(super) mod sample;
 mod verdicts;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use bytes::Bytes;
 use kv_service_node::calls::forward::Forwarder;
 use kv_service_node::catch_up::catch_up;
 use parking_lot::Mutex;
@@ -27,25 +30,19 @@ use raft_core::RoleName;
 use raft_core::configuration::Configuration;
 use raft_core::node::NodeHandle;
 use raft_core::state_machine::StateMachine;
-use raft_core::types::{EntryId, LogIndex, NodeId};
-use tokio::sync::{Notify, OwnedMutexGuard};
-use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::{Instant, sleep, timeout};
+use raft_core::types::{LogIndex, NodeId};
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 
 use super::fingerprint::{BYTE_ORDER_ADVICE, Fingerprint};
 use super::proof::{Replay, ReplayCheck};
-use super::protocol::{Difference, DigestRequest, Request, UPGRADE_MARK};
+use super::protocol::{Difference, DigestRequest, Purpose, Request};
 use super::standing::Standing;
 use super::versions;
 use round::DigestResponse;
 pub(super) use round::Round;
 pub(super) use verdicts::Verdicts;
-
-/// How long a member waits for the requested index to be applied.
-const ENTRY_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// How many times the wait is repeated for an upgrade, as long as new entries are committed.
-const UPGRADE_ENTRY_WAITS: u64 = 4;
 
 /// How long the leader waits for a member's digest. Generous, to allow for large states.
 const DIGEST_TIMEOUT: Duration = Duration::from_mins(5);
@@ -79,6 +76,10 @@ pub(super) struct Comparison<M: StateMachine> {
 struct State {
     /// Caches the latest digest, so that an idle replica does not recompute it.
     cached_digest: Option<(DigestRequest, Fingerprint)>,
+    /// The versions whose digest has failed an audit.
+    unreliable: BTreeSet<u32>,
+    /// The groups of the last mismatch that has persisted in this replica's own audit.
+    audited_groups: Vec<Vec<String>>,
     digest_time: Duration,
     /// Added to the last log index to choose the next round's index. An upgrade's rounds need a margin of their own,
     /// so the key is the digest's version.
@@ -93,10 +94,9 @@ impl<M: StateMachine> Comparison<M> {
         interval: Option<Duration>,
         replay_check: ReplayCheck,
         verdicts: Verdicts,
+        standing: Standing,
     ) -> Self {
         verdicts.set_old_alarm(interval.is_some() && replay_check.problem().is_some());
-        let standing = Standing::default();
-        standing.update(|facts| facts.soundness = verdicts.soundness(&replay_check));
         Self {
             node,
             forwarder,
@@ -136,7 +136,16 @@ impl<M: StateMachine> Comparison<M> {
     }
 
     pub(super) fn difference(&self) -> Option<Difference> {
-        self.state.lock().difference.clone()
+        let difference = self.state.lock().difference.clone();
+        difference.filter(|_| self.digest_problem().is_none())
+    }
+
+    /// Why this replica takes part in no comparison. Unlike [`problem`](Self::problem), it does not block an upgrade, which
+    /// may be the cure.
+    pub(super) fn digest_problem(&self) -> Option<&'static str> {
+        let members = self.node.observe().borrow().configuration.clone()?;
+        let version = versions::application_version(&members).unwrap_or(1);
+        self.state.lock().unreliable.contains(&version).then_some(sample::UNRELIABLE_DIGEST)
     }
 
     /// Why the state of this replica may be wrong.
@@ -152,7 +161,9 @@ impl<M: StateMachine> Comparison<M> {
     }
 
     fn update_standing(&self) {
-        self.standing.update(|facts| facts.soundness = self.verdicts.soundness(&self.replay_check));
+        self.standing.update(|facts| {
+            facts.set_soundness(self.verdicts.soundness(&self.replay_check), self.node.applied_index());
+        });
     }
 
     /// Whether this replica needs rounds of its own, to learn whether its state is wrong, or right again.
@@ -196,109 +207,6 @@ impl<M: StateMachine> Comparison<M> {
             self.replay_check.record(request, fingerprint, is_trusted).await;
             self.update_standing();
         }
-    }
-
-    fn cached_fingerprint(&self, request: DigestRequest) -> Option<Fingerprint> {
-        self.state
-            .lock()
-            .cached_digest
-            .filter(|(cached_request, _)| *cached_request == request)
-            .map(|(_, fingerprint)| fingerprint)
-    }
-
-    /// Returns `None` if the replica cannot compute the digest right now.
-    pub(super) async fn serve_digest(
-        &self,
-        request: DigestRequest,
-        is_upgrade: bool,
-    ) -> Option<DigestResponse> {
-        if !is_upgrade && let Some(response) = self.try_digest(request, None, false).await {
-            return Some(response);
-        }
-        // Decline only after the running digest, so that competing rounds restart together and one wins every member.
-        let guard = Arc::clone(&self.digest_lock).lock_owned().await;
-        let is_available =
-            self.node.applied_index() == request.at || self.cached_fingerprint(request).is_some();
-        (is_upgrade || is_available).then_some(())?;
-        self.try_digest(request, Some(guard), is_upgrade).await
-    }
-
-    /// Without a `guard` of the digest lock, fails if the lock is taken when the entry is applied.
-    async fn try_digest(
-        &self,
-        request: DigestRequest,
-        guard: Option<OwnedMutexGuard<()>>,
-        is_upgrade: bool,
-    ) -> Option<DigestResponse> {
-        let DigestRequest { at, version } = request;
-        let is_trusted = self.replay_check.has_passed() && !self.verdicts.is_outvoted();
-        let response =
-            |applied, fingerprint, took| Some(DigestResponse { applied, fingerprint, took, is_trusted });
-        let status = self.node.status().await?;
-        let cached = self.cached_fingerprint(request);
-        if cached.is_some() || !self.is_enabled() {
-            return response(at, cached, Duration::ZERO);
-        }
-        // Decline during a snapshot, to avoid holding two copies of the state.
-        if status.is_creating_snapshot {
-            return None;
-        }
-        // The closure must not own `guard`, because the node keeps an abandoned read until its entry is applied.
-        let needed_lock = guard.is_none().then(|| Arc::clone(&self.digest_lock));
-        let prepare = move |state: &M, applied: EntryId| {
-            let start = Instant::now();
-            let is_on_time = applied.index == at;
-            let claimed =
-                needed_lock.filter(|_| is_on_time).map(|lock| lock.try_lock_owned()).transpose().ok()?;
-            Some((applied.index, start, is_on_time.then(|| state.prepare_digest(version)).flatten(), claimed))
-        };
-        let (applied, start, digester, claimed) = tokio::select! {
-            biased;
-            prepared = self.node.read_in_background(at, prepare) => prepared.ok()??,
-            false = self.wait_for_entry(at, is_upgrade) => return None,
-        };
-        let Some(digester) = digester else { return response(applied, None, Duration::ZERO) };
-        let (fingerprint, _guard) =
-            spawn_blocking(move || (Fingerprint::compute(digester), guard.or(claimed))).await.ok()?;
-        let mut state = self.state.lock();
-        state.cached_digest = fingerprint.map(|fingerprint| (request, fingerprint));
-        state.digest_time = start.elapsed();
-        response(applied, fingerprint, state.digest_time)
-    }
-
-    /// Returns whether the entry `at` was applied in time.
-    async fn wait_for_entry(&self, at: LogIndex, is_upgrade: bool) -> bool {
-        // An upgrade's margin may have to cover another round's digest.
-        let repeats =
-            if is_upgrade { UPGRADE_ENTRY_WAITS + self.state.lock().digest_time.as_secs() } else { 0 };
-        let expired = async {
-            let mut before = self.node.applied_index();
-            sleep(ENTRY_TIMEOUT).await;
-            for _ in 0..repeats {
-                // The read waits until this replica has caught up, so its own lag does not count.
-                let Some(applied) = self.node.read_index().await.ok().filter(|now| *now > before) else {
-                    break;
-                };
-                before = applied;
-                sleep(ENTRY_TIMEOUT).await;
-            }
-        };
-        tokio::select! {
-            biased;
-            applied = self.node.wait_applied(at) => applied.is_ok(),
-            () = expired => false,
-        }
-    }
-
-    async fn check_replay(&self, replay: Replay) {
-        let mut replayed = None;
-        if let Ok(digester) = replay.await {
-            let guard = Arc::clone(&self.digest_lock).lock_owned().await;
-            let computed = spawn_blocking(move || (Fingerprint::compute(digester), guard)).await;
-            replayed = computed.ok().and_then(|(fingerprint, _)| fingerprint);
-        }
-        self.replay_check.check(replayed).await;
-        self.update_standing();
     }
 
     /// Runs a round at startup, then periodically while this replica is the leader or its state is in doubt.
@@ -348,7 +256,7 @@ impl<M: StateMachine> Comparison<M> {
         }
         let stays_outvoted = self.verdicts.is_outvoted() && round.difference().is_some();
         let verdict = round.outvotes(self.forwarder.id).or_else(|| stays_outvoted.then_some(true));
-        if verdict.is_some_and(|is_outvoted| self.verdicts.record(is_outvoted)) {
+        if verdict.is_some_and(|is_outvoted| self.verdicts.record(is_outvoted, round.request.at)) {
             self.update_standing();
             self.verdicts.store().await;
         }
@@ -370,8 +278,29 @@ impl<M: StateMachine> Comparison<M> {
         Some(round)
     }
 
-    /// Requests every member's digest, in the format of the cluster's version or of the version to `upgrade_to`.
+    /// Compares the members' digests, in the format of the cluster's version or of the version to `upgrade_to`.
     pub(super) async fn round(self: &Arc<Self>, upgrade_to: Option<u32>) -> Option<Round> {
+        let first = self.request_digests(upgrade_to, false).await?;
+        let Some(mismatch) = first.difference() else {
+            self.state.lock().audited_groups.clear();
+            return Some(first);
+        };
+        if mismatch.groups == self.state.lock().audited_groups {
+            return Some(first);
+        }
+        let mut audit = self.request_digests(upgrade_to, true).await?;
+        match audit.difference() {
+            Some(difference) => self.state.lock().audited_groups = difference.groups,
+            // The members that have responded may agree only because the odd one has not.
+            None if first.responders().any(|id| first.has_digest_of(id) && !audit.has_responded(id)) => {
+                audit.responses.clear();
+            }
+            None => {}
+        }
+        Some(audit)
+    }
+
+    async fn request_digests(self: &Arc<Self>, upgrade_to: Option<u32>, is_audit: bool) -> Option<Round> {
         let members = self.node.observe().borrow().configuration.clone()?;
         let version = upgrade_to.or(versions::application_version(&members)).unwrap_or(1);
         let last = self.node.status().await?.raft.last.index;
@@ -379,7 +308,7 @@ impl<M: StateMachine> Comparison<M> {
         let at = LogIndex(last.0 + margin);
         let request = DigestRequest { at, version };
         let (responses, is_near) = tokio::join!(
-            self.collect_digests(&members, request, upgrade_to.is_some()),
+            self.collect_digests(&members, request, Purpose { is_upgrade: upgrade_to.is_some(), is_audit }),
             self.wait_for_entry(at, false)
         );
         let next_margin = match responses.values().map(|response| response.applied).max() {
@@ -395,16 +324,16 @@ impl<M: StateMachine> Comparison<M> {
         self: &Arc<Self>,
         members: &Configuration,
         request: DigestRequest,
-        is_upgrade: bool,
+        purpose: Purpose,
     ) -> BTreeMap<NodeId, DigestResponse> {
         let mut tasks = JoinSet::new();
         for id in members.members().iter().map(|member| member.id) {
             let this = Arc::clone(self);
             tasks.spawn(async move {
                 if id == this.forwarder.id {
-                    return Some((id, this.serve_digest(request, is_upgrade).await?));
+                    return Some((id, this.serve_digest(request, purpose).await?));
                 }
-                let tail = Bytes::from_static(if is_upgrade { UPGRADE_MARK } else { &[] });
+                let tail = purpose.encode();
                 let response =
                     Request::Digest(request).send(tail, this.forwarder.clone(), id, DIGEST_TIMEOUT).await?;
                 Some((id, DigestResponse::decode(&response.message.head)?))

@@ -4,7 +4,6 @@
 
 use std::cell::Cell;
 
-use raft_core::state_machine::Digester;
 use serde::{Deserialize, Serialize};
 
 use super::digest;
@@ -61,7 +60,7 @@ impl Fingerprint {
         Some(digest)
     }
 
-    pub(super) fn compute(digester: Digester) -> Option<Self> {
+    pub(super) fn compute(digester: impl FnOnce() -> Option<u64>) -> Option<Self> {
         LAST_FINGERPRINT.set(None);
         let digest = digester()?;
         let stashed = LAST_FINGERPRINT.take().filter(|stashed| stashed.digest == digest);

@@ -33,7 +33,8 @@ pub enum CompareError {
     /// No leader has confirmed that this replica is up to date.
     #[error("cannot compare the replicas' states: {0}")]
     Unavailable(#[source] ReadError),
-    /// Too few members returned a digest in time. The message names the missing members.
+    /// Too few members returned a digest in time. The message names the missing members, or says why the
+    /// digest proves nothing.
     #[error("cannot compare the replicas' states: {0}")]
     Incomplete(String),
 }
@@ -186,12 +187,8 @@ impl<M: StateMachine> Replica<M> {
             self.leader_or_membership_problem(&observation),
             self.state_problem().map(|text| ProblemKind::Diverged.with_message(text)),
             self.health.local.lock().clone(),
-            self.standing.current().has_lost_task.then(|| {
-                ProblemKind::TaskPanicked.with_message(
-                    "this replica's leader task has panicked, so it leaves leadership to the others: call `while_leading` \
-                     again, or restart the replica",
-                )
-            }),
+            self.comparison.digest_problem().map(|text| ProblemKind::UnreliableDigest.with_message(text)),
+            self.lost_tasks.problem().map(|text| ProblemKind::TaskPanicked.with_message(text)),
             cluster_problem.map(|text| ProblemKind::ClusterStuck.with_message(text)),
             self.versions.refusal().map(|text| ProblemKind::CommandTooNew.with_message(text)),
             self.health.second_cluster.warning().map(|text| ProblemKind::RecoveredLearner.with_message(text)),
@@ -212,7 +209,9 @@ impl<M: StateMachine> Replica<M> {
                 ProblemKind::NotMember.with_message(format!("the replica has no cluster yet: {reason}")),
             );
         };
-        let Some(local_member) = members.member(self.local.node_id) else {
+        let Some(local_member) =
+            members.member(self.local.node_id).filter(|_| !self.standing.current().is_removed)
+        else {
             return Some(ProblemKind::NotMember.with_message(
                 "the replica is not a member of the cluster: call add_member on an existing member",
             ));
@@ -275,12 +274,15 @@ impl<M: StateMachine> Replica<M> {
             if let Some(problem) = self.state_problem() {
                 return Err(CompareError::Different(problem));
             }
+            if let Some(problem) = self.comparison.digest_problem() {
+                return Err(CompareError::Incomplete(problem.to_owned()));
+            }
             if round.agreed().is_some() && round.has_digest_of(self.local.node_id) {
                 return Ok(());
             }
             let missing = round.missing();
             if missing.is_empty() {
-                let reason = "some members do not compute a digest: see `compare_interval`, `freeze_canonical` and `prepare_digest`";
+                let reason = "some members do not compute a digest: see their `problem()`, `compare_interval`, `freeze_canonical` and `prepare_digest`";
                 return Err(CompareError::Incomplete(reason.to_owned()));
             }
             if Instant::now() >= deadline {

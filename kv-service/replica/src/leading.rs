@@ -1,6 +1,9 @@
 //! Runs a task only while this replica leads, and binds its commands to that term.
 
+use std::any::{TypeId, type_name};
+
 use bytes::Bytes;
+use parking_lot::Mutex;
 use raft_core::RoleName;
 use raft_core::driver::Applied;
 use raft_core::error::ProposeError;
@@ -9,7 +12,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::Term;
 
 use super::application::{self, Application, Simple};
-use super::standing::{Facts, Soundness, Standing};
+use super::standing::{Facts, Soundness};
 use super::{Replica, Stopped};
 
 /// One term in which this replica leads. See [`Replica::while_leading`].
@@ -72,12 +75,12 @@ impl<M: StateMachine> Replica<M> {
     ///
     /// # Panics
     /// If `task` panics. The replica keeps running, but reports a problem and leaves leadership to others until this method
-    /// is called again.
+    /// gets the same closure again. Each call of it replaces one such task, and other closures replace none.
     pub async fn while_leading<'a, F: Future<Output = ()>>(
         &'a self,
         mut task: impl FnMut(LeaderTerm<'a, M>) -> F,
     ) -> Stopped {
-        let _watch = PanicWatch::new(&self.standing);
+        let _watch = PanicWatch::new(self, &task);
         let mut observed = self.node().observe();
         let terms = async {
             // A node that has stopped may still be the leader in its last observation.
@@ -115,18 +118,51 @@ impl<M: StateMachine> Replica<M> {
     }
 }
 
-/// Records in the replica's standing whether a panic has ended its leader task.
-struct PanicWatch<'a>(&'a Standing);
+/// The leader tasks that have panicked and were not started again. A task is identified by the type of its closure.
+#[derive(Default)]
+pub(super) struct LostTasks(Mutex<Vec<(TypeId, &'static str)>>);
 
-impl<'a> PanicWatch<'a> {
-    fn new(standing: &'a Standing) -> Self {
-        standing.update(|facts| facts.has_lost_task = false);
-        Self(standing)
+impl LostTasks {
+    pub(super) fn problem(&self) -> Option<String> {
+        let names: Vec<_> = self.0.lock().iter().map(|(_, name)| *name).collect();
+        (!names.is_empty()).then(|| {
+            format!(
+                "a leader task has panicked ({}), so this replica leaves leadership to the others: pass the same closure to \
+                 `while_leading` again, or restart the replica",
+                names.join(", ")
+            )
+        })
     }
 }
 
-impl Drop for PanicWatch<'_> {
+/// Records whether a panic has ended one leader task.
+struct PanicWatch<'a, M: StateMachine> {
+    replica: &'a Replica<M>,
+    task: (TypeId, &'static str),
+}
+
+impl<'a, M: StateMachine> PanicWatch<'a, M> {
+    fn new<T>(replica: &'a Replica<M>, _task: &T) -> Self {
+        let watch = Self { replica, task: (typeid::of::<T>(), type_name::<T>()) };
+        watch.update(|lost| {
+            if let Some(position) = lost.iter().position(|task| *task == watch.task) {
+                lost.remove(position);
+            }
+        });
+        watch
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Vec<(TypeId, &'static str)>)) {
+        let lost = &mut *self.replica.lost_tasks.0.lock();
+        change(lost);
+        self.replica.standing.update(|facts| facts.has_lost_task = !lost.is_empty());
+    }
+}
+
+impl<M: StateMachine> Drop for PanicWatch<'_, M> {
     fn drop(&mut self) {
-        self.0.update(|facts| facts.has_lost_task |= std::thread::panicking());
+        if std::thread::panicking() {
+            self.update(|lost| lost.push(self.task));
+        }
     }
 }

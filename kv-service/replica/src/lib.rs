@@ -52,7 +52,9 @@ mod disk;
 mod encodable;
 mod encoding;
 mod ending;
+mod feed;
 mod fingerprint;
+mod frozen_state;
 mod gate;
 mod health;
 mod leading;
@@ -91,7 +93,7 @@ use bytes::Bytes;
 use raft_core::node::{self, NodeHandle};
 use raft_log::LogStats;
 use raft_net::{Local, Statistics};
-use tokio::sync::{broadcast, watch};
+use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
 
 pub use application::{Application, Simple};
@@ -135,8 +137,10 @@ use changes::MembershipChanger;
 use commands::Codec;
 use comparison::Comparison;
 use ending::ExitWatcher;
+use feed::Feed;
 use gate::Gate;
 use health::Health;
+use leading::LostTasks;
 use proposals::Proposer;
 use schemas::Schemas;
 use standing::Standing;
@@ -161,7 +165,8 @@ pub struct Replica<M: StateMachine> {
     changer: Arc<MembershipChanger<M>>,
     local: Local,
     connector: Arc<dyn Connector>,
-    applied: broadcast::Sender<Block>,
+    feed: Arc<Feed>,
+    lost_tasks: LostTasks,
     /// Why the replica has not joined a cluster yet, or had to leave it.
     wait_reason: watch::Receiver<Option<String>>,
     log_stats: Arc<LogStats>,
@@ -188,7 +193,8 @@ impl<A: Application> Replica<Simple<A>> {
     ///
     /// # Errors
     /// * [`ProposeError::Unknown`]: the command may have been applied, or may be later. Either no majority responded
-    ///   within [`ExtraOptions::timeout`], or this replica caught up from a snapshot in the meantime.
+    ///   within [`ExtraOptions::timeout`], or in the meantime this replica caught up from a snapshot or learned that its
+    ///   state is wrong.
     /// * [`ProposeError::TooNew`]: the cluster's version or a member's binary does not support the command, see
     ///   [`Application::VERSION`].
     /// * [`ProposeError::Misread`]: the command would be decoded as a different command.
@@ -210,7 +216,7 @@ impl<A: Application> Replica<Simple<A>> {
     ///
     /// # Errors
     /// [`ReadError`] if no leader has confirmed the read within [`ExtraOptions::timeout`]. A serializable read needs a leader
-    /// only until the replica has caught up after its start. [`ReadError::Diverged`] if the replica's state is wrong.
+    /// only until the replica has caught up after its start, and once it is removed. [`ReadError::Diverged`] if the replica's state is wrong.
     ///
     /// # Panics
     /// If `query` panics. The replica keeps running.
@@ -223,9 +229,9 @@ impl<A: Application> Replica<Simple<A>> {
     }
 
     /// Returns a stream that yields the current state, then each command that this replica applies. The stream waits while
-    /// the replica has not caught up since its start, or its state is wrong.
+    /// the replica has not caught up since its start, is removed, or its state is wrong.
     pub fn events(&self) -> Events<A> {
-        Events::new(self.node().clone(), self.standing.clone(), self.applied.subscribe())
+        Events::new(self.node().clone(), self.standing.clone(), self.feed.subscribe())
     }
 }
 
@@ -247,7 +253,7 @@ impl<R, M: StateMachine<Reply = Option<R>>> Replica<M> {
                 Ok(bytes) => {
                     self.schemas.admit(&bytes, version, &self.proposer.forwarder, deadline).await?;
                     let applied = self.proposer.execute(bytes, version, own_term, deadline).await?;
-                    return Ok(applied.reply.expect("each command has a reply"));
+                    return Ok(self.vouch_for(applied)?.reply.expect("each command has a reply"));
                 }
                 Err(ProposeError::TooNew { .. })
                     if self.versions.wait_for_required_upgrade(version, deadline).await => {}
@@ -275,7 +281,7 @@ impl<M: StateMachine> Replica<M> {
     ) -> Result<Applied<M::Reply>, ProposeError> {
         let deadline = self.proposer.deadline();
         self.require_sound_state(deadline).await.map_err(|error| self.unsent(error))?;
-        self.proposer.propose(command, None, own_term, deadline).await
+        self.vouch_for(self.proposer.propose(command, None, own_term, deadline).await?)
     }
 
     /// Like [`read`](Self::read), for any state machine.
@@ -290,10 +296,10 @@ impl<M: StateMachine> Replica<M> {
         let deadline = self.proposer.deadline();
         self.require_sound_state(deadline).await?;
         // Enforces invariant `never back in time`.
-        let has_caught_up = self.standing.current().has_caught_up;
-        let consistency = if has_caught_up { consistency } else { Consistency::Linearizable };
-        let result = self.proposer.read_until(deadline, consistency, |state, _| query(state)).await?;
-        if !has_caught_up {
+        let facts = self.standing.current();
+        let consistency = if facts.is_current() { consistency } else { Consistency::Linearizable };
+        let result = self.proposer.read_until(deadline, consistency, self.standing.guard(query)).await??;
+        if !facts.has_caught_up {
             self.standing.update(|facts| facts.has_caught_up = true);
         }
         Ok(result)
@@ -312,7 +318,7 @@ impl<M: StateMachine> Replica<M> {
     ) -> Result<R, ReadError> {
         let deadline = self.proposer.deadline();
         self.read_state(consistency, |_| ()).await?;
-        self.proposer.read_in_background(deadline, |state, _| query(state)).await
+        self.proposer.read_in_background(deadline, self.standing.guard(query)).await?
     }
 
     /// Whether this replica is the leader. Waits until a leader has confirmed its leadership. The result may be stale by

@@ -2,6 +2,7 @@
 //! leader.
 
 pub(super) mod address;
+pub(super) mod removal;
 
 use std::sync::Arc;
 
@@ -44,7 +45,8 @@ pub enum MemberError {
 
 impl<M: StateMachine> Replica<M> {
     /// Returns the current members. The result reflects every membership change completed before the call. A
-    /// replica that restarts at another address keeps its name, and is listed at the new address soon afterwards.
+    /// replica that restarts at another address keeps its name, and is listed at the new address soon afterwards. The same
+    /// holds for its [client address](super::ExtraOptions::client_address).
     ///
     /// # Errors
     /// [`MemberError::Unavailable`]
@@ -229,6 +231,7 @@ impl<M: StateMachine> Replica<M> {
             name: new.name,
             address: new.peer_address,
             newest_version: new.newest_version,
+            client_address: new.client_address,
         })
     }
 
@@ -239,7 +242,8 @@ impl<M: StateMachine> Replica<M> {
             MemberRole::Learner => Request::ChangeLearner(change.clone()),
             _ => Request::ChangeMembers(change.clone()),
         };
-        let request = request.encode(Bytes::new());
+        let client_address = change.add.as_ref().map(|new| new.client_address.clone());
+        let request = request.encode(client_address.unwrap_or_default().into());
         loop {
             match forwarder.forward(request.clone(), Repeat::Allowed, deadline).await {
                 Forwarded::Done(response, _) if response.head.is_empty() => return Ok(()),

@@ -114,8 +114,16 @@ pub struct ExtraOptions {
     /// Makes this replica a preferred leader. Once it has been caught up for a while, it asks the leader to transfer
     /// leadership to it, unless that leader is preferred too. Elections are unaffected. The default is `false`.
     pub preferred_leader: bool,
+    /// Where your clients reach this replica, such as a URL. The library does not interpret the text, so it can hold any
+    /// data about the replica, up to 4096 bytes. [`members`](super::Replica::members) and
+    /// [`leaders`](super::Replica::leaders) return it on every replica, as [`Member::client_address`](super::Member). To
+    /// change it, restart the replica. The default is [`Options::address`].
+    pub client_address: Option<String>,
     pub(super) connector: Option<CustomConnector>,
 }
+
+/// The text is part of every handshake and of every configuration.
+const MAX_CLIENT_ADDRESS_BYTES: usize = 4096;
 
 #[derive(Clone)]
 pub(super) struct CustomConnector(Arc<dyn Connector>);
@@ -139,6 +147,7 @@ impl Default for ExtraOptions {
             compare_interval: Some(Duration::from_secs(2)),
             check_types: cfg!(panic = "unwind"),
             preferred_leader: false,
+            client_address: None,
             connector: None,
         }
     }
@@ -150,6 +159,16 @@ impl ExtraOptions {
     pub fn with_connector(mut self, connector: impl Connector) -> Self {
         self.connector = Some(CustomConnector(Arc::new(connector)));
         self
+    }
+
+    pub(super) fn client_address_or(&self, peer_address: &Address) -> Result<String, StartError> {
+        match self.client_address.as_deref() {
+            None | Some("") => Ok(peer_address.to_string()),
+            Some(text) if text.len() <= MAX_CLIENT_ADDRESS_BYTES => Ok(text.to_owned()),
+            Some(text) => {
+                Err(StartError::ClientAddress { found: text.len(), limit: MAX_CLIENT_ADDRESS_BYTES })
+            }
+        }
     }
 
     /// Reads the certificates, if the replica uses TLS.

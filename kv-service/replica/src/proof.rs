@@ -11,11 +11,12 @@
 use kv_service_node::data_dir::{SideFiles, SmallFile};
 use parking_lot::Mutex;
 use raft_core::node::Hooks;
-use raft_core::state_machine::{Digester, StateMachine};
+use raft_core::state_machine::StateMachine;
 use raft_core::types::{EntryId, LogIndex, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
 
+use super::comparison::sample::{self, Sample};
 use super::fingerprint::{BYTE_ORDER_ADVICE, Fingerprint};
 use super::protocol::DigestRequest;
 use super::records::RecordFile;
@@ -39,8 +40,8 @@ pub(super) struct ReplayCheck {
     is_checked: watch::Sender<bool>,
 }
 
-/// Receives a digester when replay reaches the stored digest's index. Closed if replay skips that index.
-pub(super) type Replay = oneshot::Receiver<Digester>;
+/// Receives the state and its version when replay reaches the stored digest's index. Closed if replay skips that index.
+pub(super) type Replay = oneshot::Receiver<(Box<dyn Sample>, u32)>;
 
 impl ReplayCheck {
     pub(super) fn load(files: SideFiles, node: NodeId) -> Self {
@@ -69,14 +70,25 @@ impl ReplayCheck {
         if let Some(DigestRequest { at, .. }) = request.filter(|request| request.version == version) {
             let hook = move |state: &M, applied: EntryId| {
                 if applied.index == at
-                    && let Some(digester) = state.prepare_digest(version)
+                    && let Some(mut sample) = sample::take(state, version)
                 {
-                    drop(sender.send(digester));
+                    sample.begin_audit();
+                    drop(sender.send((sample, version)));
                 }
             };
             parts.initial_read = Some((at, Box::new(hook)));
         }
         replay
+    }
+
+    pub(super) fn contradicts(&self, replayed: Fingerprint) -> bool {
+        self.agreed.lock().is_some_and(|stored| stored.fingerprint.differs_from(replayed))
+    }
+
+    /// Forgets a digest that proves nothing, and any alarm that rests on it.
+    pub(super) async fn discard(&self) {
+        *self.agreed.lock() = None;
+        self.file.remove().await;
     }
 
     /// Compares `replayed` with the stored digest and updates the alarm. `None` means no digest could be computed.

@@ -9,21 +9,42 @@ use kv_service_node::calls::forward::Forwarder;
 use kv_service_node::calls::{CallResponse, Message, Verdict};
 use kv_service_node::preference::LeadRequest;
 use kv_service_node::proposals::Attempt;
-use raft_core::types::{LogIndex, NodeId};
+use raft_core::types::{ClusterId, LogIndex, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::fingerprint::Fingerprint;
 
-/// The tail of a [`Request::Digest`] on which an upgrade depends.
-pub(super) const UPGRADE_MARK: &[u8] = &[1];
+/// What a [`Request::Digest`] is for. Its tail is one byte of flags, or empty if none is set.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Purpose {
+    /// An upgrade depends on the round.
+    pub(super) is_upgrade: bool,
+    /// The previous round has found a mismatch, see `comparison::sample`. Release 0.1.10 ignores this flag.
+    pub(super) is_audit: bool,
+}
+
+impl Purpose {
+    const UPGRADE: u8 = 1;
+    const AUDIT: u8 = 2;
+
+    pub(super) fn encode(self) -> Bytes {
+        let flags = u8::from(self.is_upgrade) * Self::UPGRADE + u8::from(self.is_audit) * Self::AUDIT;
+        if flags == 0 { Bytes::new() } else { vec![flags].into() }
+    }
+
+    pub(super) fn decode(tail: &[u8]) -> Self {
+        let flags = tail.first().copied().unwrap_or(0);
+        Self { is_upgrade: flags & Self::UPGRADE != 0, is_audit: flags & Self::AUDIT != 0 }
+    }
+}
 
 /// The head of a request. The order of the variants is part of the protocol.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Request {
     /// The tail is the command.
     Propose(Option<Attempt>),
-    /// The response head is empty on success, and otherwise holds the rejection reason.
+    /// The tail is the new member's client address. The response head is empty on success, and otherwise holds the rejection reason.
     ChangeMembers(Change),
     /// The response head is a `versions::Advertised`. Also served before the replica is a member.
     Version,
@@ -39,7 +60,7 @@ pub(super) enum Request {
     Stuck,
     /// Like `ChangeMembers`, but adds the new member as a learner.
     ChangeLearner(Change),
-    /// Asks the leader to record a member's new address. A follower passes it on. The response says nothing about the
+    /// Asks the leader to record a member's new addresses. A follower passes it on. The response says nothing about the
     /// outcome.
     Moved(NodeId, String),
     /// A preferred member asks for leadership.
@@ -48,6 +69,8 @@ pub(super) enum Request {
     Fitness,
     /// The response head is a `ClusterView`. Also served to other clusters. Release 0.1.10 responds with `Retry`.
     Cluster,
+    /// The response head is empty, or a `removal::proof`. Also served to nodes that are not members.
+    Removal(ClusterId, NodeId),
 }
 
 impl Request {
@@ -88,6 +111,9 @@ pub(super) struct NewMember {
     pub(super) name: String,
     pub(super) address: String,
     pub(super) newest_version: u32,
+    /// Travels in the tail, which release 0.1.10 leaves empty and ignores.
+    #[serde(skip)]
+    pub(super) client_address: String,
 }
 
 /// The start of the response to [`Request::Version`]. Field order is part of the protocol.

@@ -32,16 +32,29 @@ impl RecordFile {
 
     /// Writes the value from `current_value`, which is called under the lock so that a stale value never overwrites a newer one.
     pub(super) async fn store<T: Serialize + Send + 'static>(&self, current_value: impl FnOnce() -> T) {
+        let name = self.name;
+        let prepare = || {
+            let value = current_value();
+            move |files: &SideFiles| files.store(name, &value)
+        };
+        self.write(prepare).await;
+    }
+
+    pub(super) async fn remove(&self) {
+        let name = self.name;
+        self.write(|| move |files: &SideFiles| files.remove(name)).await;
+    }
+
+    async fn write<W: FnOnce(&SideFiles) + Send + 'static>(&self, prepare: impl FnOnce() -> W) {
         let is_open = Arc::clone(&self.is_open).lock_owned().await;
         if !*is_open {
             return;
         }
         let files = self.files.clone();
-        let name = self.name;
-        let value = current_value();
+        let write = prepare();
         // The task fails only if the runtime stops.
         _ = spawn_blocking(move || {
-            files.store(name, &value);
+            write(&files);
             drop(is_open);
         })
         .await;

@@ -22,7 +22,8 @@ use super::comparison::Comparison;
 use super::gate::Gate;
 use super::health::{Health, state_problem};
 use super::members::address::AddressRecorder;
-use super::protocol::{Change, Request, SupportedVersions, UPGRADE_MARK};
+use super::members::removal;
+use super::protocol::{Change, Purpose, Request, SupportedVersions};
 use super::schemas::Schemas;
 use super::standing::Fitness;
 use super::upgrade_snapshot::OldEntries;
@@ -138,7 +139,16 @@ impl<M: StateMachine> RequestHandler<M> {
         })
     }
 
-    async fn change(self: Arc<Self>, change: Change, role: MemberRole, responder: Responder) {
+    async fn change(
+        self: Arc<Self>,
+        mut change: Change,
+        tail: Bytes,
+        role: MemberRole,
+        responder: Responder,
+    ) {
+        if let Some(new) = &mut change.add {
+            new.client_address = String::from_utf8_lossy(&tail).into_owned();
+        }
         let (verdict, head) = match self.changer.perform(&change, role).await {
             Some(result) => (Verdict::Done { committed: None }, result.err().unwrap_or_default().into()),
             None => (Verdict::Unknown, Bytes::new()),
@@ -156,7 +166,11 @@ impl<M: StateMachine> Handler for RequestHandler<M> {
             is_member
                 || matches!(
                     request,
-                    Request::Version | Request::Shapes(_) | Request::Moved(..) | Request::Cluster
+                    Request::Version
+                        | Request::Shapes(_)
+                        | Request::Moved(..)
+                        | Request::Cluster
+                        | Request::Removal(..)
                 )
         };
         match postcard::from_bytes(&request.head).ok().filter(is_allowed) {
@@ -172,9 +186,9 @@ impl<M: StateMachine> Handler for RequestHandler<M> {
                 responder.send(Verdict::Done { committed: None }, Message { head: Bytes::new(), tail });
             })),
             Some(Request::Digest(digest_request)) => {
-                let is_upgrade = request.tail == UPGRADE_MARK;
+                let purpose = Purpose::decode(&request.tail);
                 drop(tokio::spawn(async move {
-                    respond(responder, this.comparison.serve_digest(digest_request, is_upgrade).await)
+                    respond(responder, this.comparison.serve_digest(digest_request, purpose).await)
                 }));
             }
             Some(Request::Compared(difference)) => {
@@ -189,13 +203,16 @@ impl<M: StateMachine> Handler for RequestHandler<M> {
             Some(Request::Cluster) => {
                 respond(responder, Some(ClusterView::from_observation(&self.node.observe().borrow())));
             }
+            Some(Request::Removal(cluster, id)) => {
+                respond(responder, removal::proof(&self.node.observe().borrow(), cluster, id));
+            }
             Some(Request::Stuck) => respond(responder, self.health.cluster_problem()),
             Some(Request::Propose(attempt)) => return self.propose(attempt, request.tail, responder),
             Some(Request::ChangeMembers(change)) => {
-                drop(tokio::spawn(this.change(change, MemberRole::Voter, responder)));
+                drop(tokio::spawn(this.change(change, request.tail, MemberRole::Voter, responder)));
             }
             Some(Request::ChangeLearner(change)) => {
-                drop(tokio::spawn(this.change(change, MemberRole::Learner, responder)));
+                drop(tokio::spawn(this.change(change, request.tail, MemberRole::Learner, responder)));
             }
             Some(Request::Lead(request)) => drop(tokio::spawn(this.serve_lead_request(request, responder))),
             Some(Request::Moved(id, address)) => {

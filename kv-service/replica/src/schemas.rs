@@ -5,6 +5,7 @@
 //! that commands can be checked against members that are down. The check never affects how the log is applied, so it is
 //! not gated on a cluster version.
 
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,6 +25,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::comparison::sample::Sample;
 use super::protocol::Request;
 use super::records::RecordFile;
 use super::shape::Shapes;
@@ -37,19 +39,28 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 const UPGRADE_ADVICE: &str = "raise `VERSION`, and convert the earlier types in `old_version`";
 
-/// A function that returns the shapes of an application version, or `None` if the binary does not support that version.
+/// What this crate's own state machines reveal about the application inside them.
 #[derive(Clone, Copy)]
-pub(super) struct Reflection(pub(super) fn(u32) -> Option<Shapes>);
+pub(super) struct Reflection {
+    /// Returns the shapes of an application version, or `None` if the binary does not support that version.
+    pub(super) shapes: fn(u32) -> Option<Shapes>,
+    /// Clones the given state machine's application, for a digest of the given version.
+    pub(super) sample: fn(&dyn Any, u32) -> Option<Box<dyn Sample>>,
+}
 
 impl Reflection {
+    pub(super) fn of(state_machine: &impl StateMachine) -> Option<Self> {
+        state_machine.reflection()?.downcast_ref().copied()
+    }
+
     pub(super) fn from_state_machine(state_machine: &impl StateMachine, check_types: bool) -> Option<Self> {
-        let reflection = *state_machine.reflection()?.downcast_ref::<Self>()?;
+        let reflection = Self::of(state_machine)?;
         if check_types {
             return Some(reflection);
         }
         tracing::info!("type changes will not be detected, because `ExtraOptions::check_types` is off");
         // The replica still sends an empty set, so that the members forget the shapes of its previous binary.
-        Some(Self(|_| None))
+        Some(Self { shapes: |_| None, ..reflection })
     }
 }
 
@@ -118,7 +129,7 @@ impl Schemas {
     }
 
     fn local_shapes(&self, state: &mut State, version: u32) -> Option<Arc<Shapes>> {
-        let Reflection(trace) = self.reflection?;
+        let trace = self.reflection?.shapes;
         state.traced.entry(version).or_insert_with(|| trace(version).map(Arc::new)).clone()
     }
 

@@ -1,7 +1,7 @@
 //! Runs an [`Application`] in simulated clusters under crashes, partitions, disk faults and membership changes.
 //!
 //! The simulation needs no runtime, sockets or files, and each run is reproducible from its seed. It detects
-//! nondeterminism, snapshots that lose state, panics, and violations of your invariants. [`Simulation::upgrade_from`]
+//! nondeterminism, snapshots that lose state, clones that share it, unreliable digests, panics, and violations of your invariants. [`Simulation::upgrade_from`]
 //! also tests a rolling upgrade from an earlier release of the application. The two releases are called the old and the
 //! new *program*.
 //!
@@ -33,6 +33,7 @@
 
 mod compatibility;
 mod history;
+mod long_run;
 mod node;
 mod oracle;
 mod rollout;
@@ -143,6 +144,10 @@ pub enum Cause {
     InitialState,
     /// In an upgrade, the new program has a lower version than the old one, or no conversions for the old version.
     Version,
+    /// A command changes an earlier clone of the state.
+    SharedState,
+    /// Equal states have different digests.
+    Digest,
 }
 
 /// A failed run. `Debug` prints the same text as `Display`, so that `unwrap` shows it.
@@ -219,6 +224,8 @@ impl<A: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialE
                 (Some(changed), Some(effect)) => Some(changed.with_effect(&effect)),
                 (changed, effect) => changed.or(effect),
             };
+            let app_finding = app_finding
+                .or_else(|| long_run::check(old.filter(|_| outcome.is_ok())?, &subject, seed).err());
             let finding = match (app_finding, outcome) {
                 (Some(finding), _) => finding,
                 (None, Err(violation)) if violation.rule == Rule::NoPanic => Finding::panic(&violation.what),

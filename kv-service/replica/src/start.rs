@@ -10,21 +10,23 @@ use kv_service_node::data_dir::{DataDirectory, FORMAT, Opened, Peers};
 use kv_service_node::proposals::Tags;
 use kv_service_node::wiring::{NodeParts, RunningNode};
 use kv_service_node::{Host, Os, calls, disk_space, promise};
-use raft_core::block::Block;
 use raft_core::fs::StdFs;
 use raft_core::node::{self, Hooks, NodeHandle, NodeTask};
 use raft_core::state_machine::StateMachine;
 use raft_log::Reserve;
 use raft_net::Local;
 use raft_net::connector::Listener;
-use tokio::sync::{broadcast, watch};
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use super::StartError;
 use super::comparison::{Comparison, Verdicts};
 use super::ending::{ExitWatcher, PortWatcher};
+use super::feed::Feed;
 use super::gate::Gate;
+use super::leading::LostTasks;
 use super::members::address::AddressRecorder;
+use super::members::removal;
 use super::proof::{Replay, ReplayCheck};
 use super::proposals::Proposer;
 use super::protocol::SupportedVersions;
@@ -32,9 +34,10 @@ use super::remedies::REMEDIES;
 use super::replies::Replies;
 use super::requests::{HandlerParts, RequestHandler};
 use super::schemas::{Reflection, Schemas};
+use super::standing::Standing;
 use super::stop::Resources;
 use super::upgrade_snapshot::OldEntries;
-use super::{ExtraOptions, Options, Replica, join_blocking, recovery, streams, terms, versions};
+use super::{ExtraOptions, Options, Replica, join_blocking, recovery, terms, versions};
 
 /// Allows renaming, because a replica's name defaults to its address and so changes whenever it moves.
 const RULES: Rules = Rules::any_name(versions::VERSIONED_CLUSTER_VERSION);
@@ -88,12 +91,19 @@ fn launch<M: StateMachine>(
     let verdicts = Verdicts::load(directory.side_files(), local.node_id, extra, is_on_disk);
     let replay_check = ReplayCheck::load(directory.side_files(), local.node_id);
     let replay = replay_check.prepare(version, &mut parts);
+    let standing = Standing::new(verdicts.soundness(&replay_check), &mut parts);
     let RunningNode { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
         connected.start(&Os, state_machine, parts, std::convert::identity)?;
 
-    let Observers { replies, tags, old_entries, applied } = observers;
-    let comparison =
-        Comparison::new(node.clone(), forwarder.clone(), extra.compare_interval, replay_check, verdicts);
+    let Observers { replies, tags, old_entries, feed } = observers;
+    let comparison = Comparison::new(
+        node.clone(),
+        forwarder.clone(),
+        extra.compare_interval,
+        replay_check,
+        verdicts,
+        standing,
+    );
     let addresses = Arc::new(AddressRecorder::new(&node, &forwarder, &connector, &local));
     let handler_parts = HandlerParts {
         supported,
@@ -128,7 +138,8 @@ fn launch<M: StateMachine>(
         changer: Arc::clone(&requests.changer),
         local,
         connector,
-        applied,
+        feed,
+        lost_tasks: LostTasks::default(),
         wait_reason: waiting,
         log_stats,
         traffic,
@@ -172,6 +183,13 @@ impl<M: StateMachine> Replica<M> {
             log_reserve,
         ));
         self.resources.spawn(addresses.run());
+        let connector = Arc::clone(&self.connector);
+        self.resources.spawn(removal::run(
+            self.node().observe(),
+            connector,
+            self.local.clone(),
+            self.standing.clone(),
+        ));
         self.resources.spawn(requests.seek_leadership(directory.side_files()));
     }
 
@@ -266,7 +284,7 @@ struct Observers<R> {
     replies: Arc<Replies<R>>,
     tags: Arc<Tags<R>>,
     old_entries: Arc<OldEntries>,
-    applied: broadcast::Sender<Block>,
+    feed: Arc<Feed>,
 }
 
 impl<R: Send + 'static> Observers<R> {
@@ -275,16 +293,16 @@ impl<R: Send + 'static> Observers<R> {
             replies: Arc::new(Replies::new()),
             tags: Tags::new(Os.seed()),
             old_entries: Arc::new(OldEntries::new(newest_version)),
-            applied: broadcast::Sender::new(streams::BUFFERED_BLOCKS),
+            feed: Arc::new(Feed::new()),
         }
     }
 
-    /// Configures the node to notify these observers, and to clone the state in the background.
+    /// Configures the node to notify these observers, and to freeze the state in the background.
     fn parts<M: StateMachine<Reply = R>>(&self) -> Hooks<M> {
         let replies = Arc::clone(&self.replies);
         let tags = Arc::clone(&self.tags);
         let old_entries = Arc::clone(&self.old_entries);
-        let blocks = self.applied.clone();
+        let feed = Arc::clone(&self.feed);
         let mut parts = Hooks::default();
         parts.freezes_in_background = true;
         parts.unclaimed = Some(Arc::new(move |applied| {
@@ -296,8 +314,7 @@ impl<R: Send + 'static> Observers<R> {
         parts.applied = Some(Arc::new(move |block| {
             tags.observe(&block, <[u8]>::last_chunk);
             old_entries.observe(&block);
-            // Ignore the error, which only means that there are no subscribers.
-            drop(blocks.send(block));
+            feed.publish(&block);
         }));
         parts
     }
@@ -321,6 +338,7 @@ async fn prepare(
     reflection: Option<Reflection>,
 ) -> Result<Prepared, StartError> {
     let Options { dir, name, address, replicas, raft, snapshots } = options;
+    let client_address = extra.client_address_or(&address)?;
     let network = extra.network()?;
     let listen = extra.listen.as_ref().unwrap_or(&address);
     let listener = match listener {
@@ -338,7 +356,7 @@ async fn prepare(
         node_id: opened.node_id,
         name,
         peer_address: address.to_string(),
-        client_address: address.to_string(),
+        client_address,
         cluster_id: opened.cluster_id(),
         join: replicas,
     };

@@ -22,6 +22,15 @@ pub enum StartError {
         /// The underlying I/O error.
         source: io::Error,
     },
+    /// [`ExtraOptions::client_address`](super::ExtraOptions::client_address) is too long.
+    #[error("the client address has {found} bytes, but the limit is {limit}: keep larger data in the state")]
+    #[non_exhaustive]
+    ClientAddress {
+        /// Its length in bytes.
+        found: usize,
+        /// The maximum length in bytes.
+        limit: usize,
+    },
     /// The cluster runs a newer application version than this binary supports.
     #[error("data directory {}: {reason}", dir.display())]
     #[non_exhaustive]

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::panic::resume_unwind;
+use std::sync::Arc;
 
 use raft_core::block::{Block, EntryKind};
 use raft_core::configuration::Member;
@@ -12,10 +13,8 @@ use tokio::sync::{broadcast, watch};
 use tokio::task::{JoinError, JoinHandle};
 
 use super::application::{Application, Simple, codec};
+use super::feed::Slot;
 use super::standing::{Facts, Standing};
-
-/// The number of applied blocks buffered for slow subscribers.
-pub(super) const BUFFERED_BLOCKS: usize = 1024;
 
 /// An item in an [`Events`] stream.
 #[non_exhaustive]
@@ -36,12 +35,12 @@ impl<A: Application<Command: fmt::Debug> + fmt::Debug> fmt::Debug for Event<A> {
     }
 }
 
-/// A stream of applied commands, in log order. The replica never waits for the consumer. An unread stream holds up to
-/// 1024 batches in memory, so drop it when you no longer need it.
+/// A stream of applied commands, in log order. The replica never waits for the consumer. All of a replica's streams share
+/// a backlog of at most 64 MiB and 1024 batches, and each also holds the batch that it is reading.
 pub struct Events<A: Application> {
     node: NodeHandle<Simple<A>>,
     standing: Standing,
-    blocks: broadcast::Receiver<Block>,
+    blocks: broadcast::Receiver<Arc<Slot>>,
     /// The newest block that the stream has received.
     block: Option<Block>,
     /// The last index delivered to the consumer. `None` if the full state must be sent next.
@@ -54,7 +53,7 @@ impl<A: Application> Events<A> {
     pub(super) const fn new(
         node: NodeHandle<Simple<A>>,
         standing: Standing,
-        blocks: broadcast::Receiver<Block>,
+        blocks: broadcast::Receiver<Arc<Slot>>,
     ) -> Self {
         Self { node, standing, blocks, block: None, delivered: None, clone_task: None }
     }
@@ -70,7 +69,14 @@ impl<A: Application> Events<A> {
                     _ = observed.wait_for(|_| false) => return None,
                 }
             }
-            let Some(delivered) = self.delivered else { return self.full_state_event().await };
+            let Some(delivered) = self.delivered else {
+                let (index, state) = self.clone_state().await?;
+                if !self.standing.current().may_share(index) {
+                    continue;
+                }
+                self.delivered = Some(index);
+                return Some(Event::State(index, state));
+            };
             match &self.block {
                 Some(block) if block.first_index() > delivered.next() => self.delivered = None,
                 Some(block) if block.last_index() > delivered => {
@@ -88,7 +94,7 @@ impl<A: Application> Events<A> {
                     // snapshot was installed.
                     let is_stopped = self.node.wait_applied(delivered.next()).await.is_err();
                     match self.blocks.try_recv() {
-                        Ok(block) => self.block = Some(block),
+                        Ok(slot) => self.block = slot.lock().clone(),
                         Err(_) if is_stopped => return None,
                         Err(broadcast::error::TryRecvError::Lagged(_)) => {}
                         Err(_empty) => self.delivered = None,
@@ -98,7 +104,7 @@ impl<A: Application> Events<A> {
         }
     }
 
-    async fn full_state_event(&mut self) -> Option<Event<A>> {
+    async fn clone_state(&mut self) -> Option<(LogIndex, A)> {
         loop {
             let copy = |state: &Simple<A>, applied: EntryId| (applied.index, state.0.clone());
             let node = self.node.clone();
@@ -109,10 +115,7 @@ impl<A: Application> Events<A> {
             match copied
                 .unwrap_or_else(|panic| panic.map_or(Err(ReadError::Stopped), |panic| resume_unwind(panic)))
             {
-                Ok((index, state)) => {
-                    self.delivered = Some(index);
-                    return Some(Event::State(index, state));
-                }
+                Ok(copied) => return Some(copied),
                 Err(ReadError::Stopped) => return None,
                 Err(_lost) => tokio::time::sleep(std::time::Duration::from_millis(100)).await,
             }
@@ -138,8 +141,8 @@ pub struct Leadership {
 pub struct Leaders {
     id: NodeId,
     observed: watch::Receiver<Observation>,
-    /// The term and leader last returned by `next`. `None` before the first call.
-    reported: Option<Option<(Term, NodeId)>>,
+    /// The term, the leader and its client address last returned by `next`. `None` before the first call.
+    reported: Option<Option<(Term, NodeId, String)>>,
 }
 
 impl Leaders {
@@ -147,12 +150,14 @@ impl Leaders {
         Self { id, observed, reported: None }
     }
 
-    /// The first call returns the current leader, and later calls wait for a change. Returns `None` once the replica has
+    /// The first call returns the current leader, and later calls wait for a change, also of its client address. Returns `None` once the replica has
     /// stopped.
     pub async fn next(&mut self) -> Option<Leadership> {
         // Check for shutdown first, because a stopped replica's last observation may still show it as leader.
         self.observed.has_changed().ok()?;
-        let key = |observation: &Observation| leader(observation).map(|leader| (observation.term, leader.id));
+        let key = |observation: &Observation| {
+            leader(observation).map(|leader| (observation.term, leader.id, leader.client_address.clone()))
+        };
         let observation =
             self.observed.wait_for(|observation| self.reported != Some(key(observation))).await.ok()?;
         self.reported = Some(key(&observation));

@@ -67,10 +67,17 @@ impl<W: Write> Write for Checksummed<W> {
     }
 }
 
-/// Replaces the file at `path` atomically and durably.
-pub(super) fn write(path: &Path, head: &Head, view: Box<dyn SnapshotView>) -> io::Result<()> {
+/// Replaces the file at `path` atomically and durably, unless `confirm` fails once the new file is written.
+pub(super) fn write(
+    path: &Path,
+    head: &Head,
+    view: Box<dyn SnapshotView>,
+    confirm: impl FnOnce() -> io::Result<()>,
+) -> io::Result<()> {
     let temp_path = path.with_added_extension(format!("{:08x}.part", rand::random::<u32>()));
-    atomic_file::replace(path, &temp_path, |file| write_checked(file, &temp_path, head, view))
+    atomic_file::replace(path, &temp_path, |file| {
+        write_checked(file, &temp_path, head, view).and_then(|()| confirm())
+    })
 }
 
 fn write_checked(file: &File, path: &Path, head: &Head, view: Box<dyn SnapshotView>) -> io::Result<()> {
@@ -144,7 +151,7 @@ mod tests {
             head,
             Head { last: EntryId::new(Term(2), LogIndex(7)), version: 1, shapes: ByVersion::new() }
         );
-        write(&copy, &head, Box::new(state)).unwrap();
+        write(&copy, &head, Box::new(state), || Ok(())).unwrap();
         assert_eq!(fs::read(&copy).unwrap(), FORMAT_1);
         for at in 0..FORMAT_1.len() {
             let mut flipped = FORMAT_1.to_vec();

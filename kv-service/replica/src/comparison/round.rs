@@ -68,11 +68,13 @@ impl Round {
         self.responses.get(&id)?.fingerprint
     }
 
-    /// The members that did not respond at the requested index. A response without a digest counts.
+    /// Whether the member has responded at the requested index. A response without a digest counts.
+    pub(super) fn has_responded(&self, id: NodeId) -> bool {
+        self.responses.get(&id).is_some_and(|response| response.applied == self.request.at)
+    }
+
     pub(crate) fn missing(&self) -> Vec<String> {
-        let has_responded =
-            |id| self.responses.get(&id).is_some_and(|response| response.applied == self.request.at);
-        let missing = self.members.members().iter().filter(|member| !has_responded(member.id));
+        let missing = self.members.members().iter().filter(|member| !self.has_responded(member.id));
         missing.map(|member| member.name.clone()).collect()
     }
 

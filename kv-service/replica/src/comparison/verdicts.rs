@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use kv_service_node::data_dir::{SideFiles, SmallFile};
 use parking_lot::Mutex;
-use raft_core::types::NodeId;
+use raft_core::types::{LogIndex, NodeId};
 
 use crate::ExtraOptions;
 use crate::proof::ReplayCheck;
@@ -18,7 +18,8 @@ pub(crate) struct Verdicts {
     node: NodeId,
     /// Holds the node's id while it is outvoted.
     file: RecordFile,
-    vote: Mutex<Vote>,
+    /// The verdict, and the index that its round compared.
+    vote: Mutex<(Vote, LogIndex)>,
     /// Whether callers wait for the replay check. A database replays next to nothing, and its digest can take minutes.
     awaits_replay: bool,
     /// Whether the rounds at startup may still clear a replay alarm of an earlier run.
@@ -42,7 +43,7 @@ impl Verdicts {
         Self {
             node,
             file,
-            vote: Mutex::new(vote),
+            vote: Mutex::new((vote, LogIndex::ZERO)),
             awaits_replay: !is_on_disk,
             has_old_alarm: AtomicBool::new(false),
         }
@@ -53,27 +54,29 @@ impl Verdicts {
     }
 
     pub(super) fn is_outvoted(&self) -> bool {
-        *self.vote.lock() != Vote::NotOutvoted
+        self.vote.lock().0 != Vote::NotOutvoted
     }
 
-    /// Returns whether the verdict must be [stored](Self::store).
-    pub(super) fn record(&self, is_outvoted: bool) -> bool {
+    /// Returns whether the verdict must be [stored](Self::store). Rounds overlap, so one about an earlier entry may end later.
+    pub(super) fn record(&self, is_outvoted: bool, at: LogIndex) -> bool {
         let vote = if is_outvoted { Vote::Outvoted } else { Vote::NotOutvoted };
-        std::mem::replace(&mut *self.vote.lock(), vote) != vote
+        let latest = &mut *self.vote.lock();
+        at >= latest.1 && std::mem::replace(latest, (vote, at)).0 != vote
     }
 
     pub(super) async fn store(&self) {
         self.file.store(|| self.is_outvoted().then_some(self.node)).await;
     }
 
-    pub(super) fn soundness(&self, replay: &ReplayCheck) -> Soundness {
+    pub(crate) fn soundness(&self, replay: &ReplayCheck) -> Soundness {
         let has_alarm = replay.problem().is_some();
-        match *self.vote.lock() {
+        let may_clear_alarm = !replay.is_checked() || self.has_old_alarm.load(Ordering::Relaxed);
+        match self.vote.lock().0 {
             Vote::Outvoted => Soundness::Wrong,
-            _ if !replay.is_checked() && (self.awaits_replay || has_alarm) => Soundness::Unchecked,
-            _ if has_alarm && self.has_old_alarm.load(Ordering::Relaxed) => Soundness::Unchecked,
+            _ if has_alarm && may_clear_alarm => Soundness::Doubted,
             _ if has_alarm => Soundness::Wrong,
-            Vote::Open => Soundness::Unchecked,
+            Vote::Open => Soundness::Doubted,
+            Vote::NotOutvoted if self.awaits_replay && !replay.is_checked() => Soundness::Unchecked,
             Vote::NotOutvoted => Soundness::Sound,
         }
     }
@@ -81,8 +84,8 @@ impl Verdicts {
     pub(crate) fn problem(&self) -> Option<String> {
         self.is_outvoted().then(|| {
             format!(
-                "a majority of the replicas had another state than this one, so it serves no reads or commands until it \
-                 matches them again. If that majority is wrong, stop it, and restart this replica without the file {}",
+                "a majority of the replicas had another state than this one, so it serves no reads or commands, and shares \
+                 no snapshot or backup, until it matches them again. If that majority is wrong, stop it, and restart this replica without the file {}",
                 self.file.path().display()
             )
         })

@@ -111,7 +111,7 @@ impl<A: DiskApplication> StateMachine for OnDisk<A> {
     fn reflection(&self) -> Option<Box<dyn Any>> {
         let shapes =
             |version| Some(Shapes { command: codec::<A>().shape(version)?, state: Shape::of::<()>() });
-        Some(Box::new(Reflection(shapes)))
+        Some(Box::new(Reflection { shapes, sample: |_, _| None }))
     }
 
     fn freeze(&self) -> Box<dyn SnapshotView> {

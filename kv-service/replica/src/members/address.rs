@@ -1,8 +1,9 @@
-//! Records the address of a replica that has moved, so that `members()` lists it and every member can find it.
+//! Records the addresses of a replica that has moved, so that `members()` lists them and every member can find it.
 //!
 //! Invariant (the leader checks): the leader records an address only if the member responds there, and no longer
 //! responds at its recorded address. A request is thus only a hint, which any member may repeat or pass on. Neither a
-//! stale request nor a copy of a running member can replace an address that works.
+//! stale request nor a copy of a running member can replace an address that works. The client address comes from the
+//! member's greeting at its recorded address.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use kv_service_node::calls::call_once;
 use kv_service_node::calls::forward::Forwarder;
 use kv_service_node::reconfiguration::change_members;
 use parking_lot::Mutex;
-use raft_core::configuration::{Configuration, MemberChange};
+use raft_core::configuration::{Configuration, Member, MemberChange};
 use raft_core::node::NodeHandle;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::NodeId;
@@ -57,7 +58,10 @@ impl<M: StateMachine> AddressRecorder<M> {
 
     /// Announces this replica's address whenever the cluster may have recorded another, until the node stops.
     pub(crate) async fn run(self: Arc<Self>) {
-        let Local { node_id: id, peer_address: address, .. } = &self.local;
+        let Local { node_id: id, peer_address: address, client_address, .. } = &self.local;
+        let is_outdated = |member: &Member| {
+            member.id == *id && (member.peer_address != *address || member.client_address != *client_address)
+        };
         let mut observed = self.node.observe();
         let mut delay = RETRY_DELAY;
         while observed.has_changed().is_ok() {
@@ -72,7 +76,7 @@ impl<M: StateMachine> AddressRecorder<M> {
                 {
                     self.send(member.id, *id, address.clone()).await;
                 }
-            } else if members.iter().any(|member| member.id == *id && member.peer_address != *address) {
+            } else if members.iter().any(is_outdated) {
                 self.record(*id, address.clone()).await;
             }
             let has_changed = timeout(delay, observed.changed()).await.is_ok();
@@ -111,57 +115,71 @@ impl<M: StateMachine> AddressRecorder<M> {
         if leader != self.local.node_id {
             return self.send(leader, id, address).await;
         }
-        let recorded = now.configuration.as_ref().and_then(|members| members.member(id));
-        let Some(old) = recorded.map(|member| &member.peer_address).filter(|old| **old != address) else {
-            return;
-        };
-        match self.replace(id, old, &address).await {
-            Ok(()) => {
-                self.refusals.lock().remove(&id);
-                tracing::info!(member = %id, from = old, to = address, "recorded a member's new address");
+        let Some(old) = now.configuration.as_ref().and_then(|members| members.member(id)) else { return };
+        if old.peer_address != address {
+            match self.check_move(old, &address).await {
+                Ok(greeting) => return self.replace(old, address, greeting).await,
+                Err(reason) if self.refusals.lock().insert(id, reason) != Some(reason) => {
+                    let from = &old.peer_address;
+                    tracing::info!(member = %id, from, to = address, reason, "did not record a member's new address");
+                }
+                Err(_) => {}
             }
-            Err(reason) if self.refusals.lock().insert(id, reason) != Some(reason) => {
-                tracing::info!(member = %id, from = old, to = address, reason, "did not record a member's new address");
-            }
-            Err(_) => {}
+        }
+        if let Some(greeting) = self.introduction(id, &old.peer_address).await {
+            self.replace(old, old.peer_address.clone(), greeting).await;
         }
     }
 
-    /// Enforces invariant `the leader checks`. The error is the reason for keeping `old`.
-    async fn replace(&self, id: NodeId, old: &str, address: &str) -> Result<(), &'static str> {
+    /// Enforces invariant `the leader checks`. The error is the reason for keeping the old address.
+    async fn check_move(&self, old: &Member, address: &str) -> Result<Introduction, &'static str> {
         if !address.parse::<Address>().is_ok_and(|address| !address.is_unspecified()) {
             return Err("other members cannot dial it");
         }
-        // Behind NAT, a leader may be unable to dial its own address.
-        let is_own = id == self.local.node_id && address == self.local.peer_address;
-        if !is_own && !self.responds_at(id, address, MAX_GREETING_TIMEOUT).await {
-            return Err("the member does not respond there");
+        let greeting = self.introduction(old.id, address).await.ok_or("the member does not respond there")?;
+        match self.greet(old.id, &old.peer_address, GREETING_TIMEOUT).await {
+            Some(_) => Err("the member still responds at its recorded address"),
+            None => Ok(greeting),
         }
-        if self.responds_at(id, old, GREETING_TIMEOUT).await {
-            return Err("the member still responds at its recorded address");
-        }
-        let plan = |members: &Configuration| {
-            let mut member =
-                members.member(id).filter(|member| member.peer_address == old).ok_or(())?.clone();
-            address.clone_into(&mut member.peer_address);
-            if member.client_address == old {
-                address.clone_into(&mut member.client_address);
-            }
-            Ok::<_, ()>((vec![MemberChange::Put(member)], Default::default()))
-        };
-        let changed = change_members(&self.node, None, None, Instant::now() + RETRY_DELAY, plan).await;
-        changed.map(drop).map_err(|_| "the membership change did not complete; the member will ask again")
     }
 
-    async fn responds_at(&self, id: NodeId, address: &str, limit: Duration) -> bool {
+    /// If the change does not complete, the member asks again.
+    async fn replace(&self, old: &Member, peer_address: String, greeting: Introduction) {
+        // A replica without a client address states its peer address, which a proxy may hide.
+        let has_client_address = greeting.client_address != greeting.peer_address;
+        let client_address = if has_client_address { greeting.client_address } else { peer_address.clone() };
+        let new = Member { peer_address, client_address, ..old.clone() };
+        let plan = |members: &Configuration| match members.member(old.id) == Some(old) {
+            true => Ok((vec![MemberChange::Put(new.clone())], Default::default())),
+            false => Err(()),
+        };
+        if new != *old
+            && change_members(&self.node, None, None, Instant::now() + RETRY_DELAY, plan).await.is_ok()
+        {
+            self.refusals.lock().remove(&old.id);
+            let Member { id, peer_address: to, client_address, .. } = &new;
+            let from = &old.peer_address;
+            tracing::info!(member = %id, from, to, client_address, "recorded a member's new address");
+        }
+    }
+
+    async fn introduction(&self, id: NodeId, address: &str) -> Option<Introduction> {
+        // Behind NAT, a leader may be unable to dial its own address.
+        if id == self.local.node_id && address == self.local.peer_address {
+            return Some(Introduction::from_local(&self.local));
+        }
+        self.greet(id, address, MAX_GREETING_TIMEOUT).await
+    }
+
+    /// Returns `None` unless member `id` responds at `address`.
+    async fn greet(&self, id: NodeId, address: &str, limit: Duration) -> Option<Introduction> {
         let local = Local { cluster_id: self.node.observe().borrow().cluster_id, ..self.local.clone() };
-        let greeting = Dialer::new(&*self.connector, &local, limit).greet(address).await;
-        let peer = greeting.map(|greeting| Introduction::from_hello(&greeting.hello));
+        let greeting = Dialer::new(&*self.connector, &local, limit).greet(address).await.ok()?;
+        let peer = Introduction::from_hello(&greeting.hello);
         // A new member has no cluster until the leader reaches it. A voter without one has forgotten its votes.
         let members = self.node.observe().borrow().configuration.clone();
         let may_be_new = members.is_some_and(|members| !members.quorum().contains(id));
-        peer.is_ok_and(|peer| {
-            peer.id == id && (peer.cluster_id == local.cluster_id || may_be_new && peer.cluster_id.is_none())
-        })
+        let is_of_cluster = peer.cluster_id == local.cluster_id || may_be_new && peer.cluster_id.is_none();
+        (peer.id == id && is_of_cluster).then_some(peer)
     }
 }

@@ -12,7 +12,7 @@ use super::Cause;
 use super::history::{
     Comparable, Finding, History, REPLAYS, apply, decode_entry, entry_bytes, panic_in_apply, save,
 };
-use super::text::{name, sorted, truncated_debug};
+use super::text::{contrast, is_short, name, sorted, truncated_debug};
 use crate::application::{Application, codec, shapes};
 use crate::encoding::PostcardError;
 
@@ -112,7 +112,13 @@ impl<Old: Comparable, A: Comparable> ProgramPair<'_, Old, A> {
     }
 
     fn states(&self) -> [(&'static str, String); 2] {
-        [("old state", truncated_debug(self.old.state())), ("new state", truncated_debug(self.new.state()))]
+        let (old, new) = (self.old.state(), self.new.state());
+        // Long states need the same type, or their texts differ from the start.
+        let [old, new] = match save(old, Old::VERSION).and_then(|bytes| self.new.load(&bytes)) {
+            Ok(converted) if !(is_short(old) && is_short(new)) => contrast(&converted, new),
+            _ => [truncated_debug(old), truncated_debug(new)],
+        };
+        [("old state", old), ("new state", new)]
     }
 
     /// Compares the states by having each program load the other's snapshot. Returns an error if they differ because of

@@ -13,11 +13,13 @@ use raft_core::state_machine::StateMachine;
 use raft_core::testing::dice::Dice;
 use raft_core::types::LogIndex;
 
-use super::text::truncated_debug;
+use super::text::{contrast, truncated_debug};
 use super::{Cause, Transition};
-use crate::application::{Application, Simple, codec, snapshot_view};
+use crate::application::{Application, Simple, codec};
+use crate::comparison::sample::{UNRELIABLE_DIGEST, fingerprint_of};
 use crate::encoding::{append_trailer, encode};
 use crate::ending::panic_message;
+use crate::frozen_state::{self, snapshot_view};
 
 /// The number of replays used to rule out nondeterminism. One is not enough, because a hash map can have the same
 /// iteration order twice by chance.
@@ -29,6 +31,9 @@ const NOT_DETERMINISTIC: &str = "`apply` and the initial state must depend only 
 
 const WRONG_SNAPSHOT: &str = "The encoding must keep every field, so look for #[serde(skip)] and for hand-written \
     implementations";
+
+const SHARED_STATE: &str = "Replicas cannot compare such states. Store the data directly instead of behind `Arc<Mutex<_>>`, \
+    or copy it in `Clone`";
 
 type Invariant<A> = (String, Box<dyn Fn(&Transition<'_, A>) -> bool + Send + Sync>);
 type Generator<A> = Box<dyn Fn(&mut Dice, &A) -> <A as Application>::Command + Send + Sync>;
@@ -131,8 +136,10 @@ impl<A: Comparable> History<A> {
 
     /// Applies a command that no node has applied yet.
     pub(super) fn append(&mut self, entry: Entry) -> Result<(), Finding> {
+        let before = encoded(self.state());
         let mut state = self.state().clone();
         let reply = apply_entry(&mut state, &entry)?;
+        self.check_unchanged(before, &entry)?;
         #[expect(clippy::eq_op, reason = "a value with a NaN differs from itself")]
         if reply != reply || state != state {
             let description = format!(
@@ -148,6 +155,40 @@ impl<A: Comparable> History<A> {
         Ok(())
     }
 
+    /// Checks that applying `entry` to a clone has left the newest state as it was encoded `before`.
+    fn check_unchanged(&self, before: Option<Vec<u8>>, entry: &Entry) -> Result<(), Finding> {
+        let Some((before, after)) =
+            before.zip(encoded(self.state())).filter(|(before, after)| before != after)
+        else {
+            return Ok(());
+        };
+        // Equal states may have different bytes.
+        let (Ok(before), Ok(after)) = (self.load(&before), self.load(&after)) else { return Ok(()) };
+        if before == after {
+            return Ok(());
+        }
+        let [before, after] = contrast(&before, &after);
+        let description = format!(
+            "clones of the state share mutable data: entry {} (command: {}) has changed an earlier clone\n  before: \
+             {before}\n  after:  {after}\n{SHARED_STATE}",
+            entry.index,
+            truncated_debug(&decode_entry::<A>(entry)?.1)
+        );
+        Err(Finding { cause: Cause::SharedState, description })
+    }
+
+    /// Checks that a copy of the newest state has the same digest. A copy that is not equal fails at the next snapshot.
+    pub(super) fn check_digest(&self) -> Result<(), Finding> {
+        let state = self.state();
+        let Some(copy) = encoded(state).and_then(|bytes| self.load(&bytes).ok()) else { return Ok(()) };
+        let digests = fingerprint_of(state, A::VERSION).zip(fingerprint_of(&copy, A::VERSION));
+        if digests.is_some_and(|(one, other)| one.differs_from(other)) && copy == *state {
+            let description = format!("{UNRELIABLE_DIGEST}\n  state: {}", truncated_debug(state));
+            return Err(Finding { cause: Cause::Digest, description });
+        }
+        Ok(())
+    }
+
     pub(super) fn check_invariants(&self, position: usize) -> Result<(), Finding> {
         let Step { entry, reply, state: after } = &self.log[position];
         let (before, (version, command)) = (self.state_at(position), decode_entry::<A>(entry)?);
@@ -155,13 +196,12 @@ impl<A: Comparable> History<A> {
         let Some((name, _)) = self.subject.invariants.iter().find(|(_, holds)| !holds(&transition)) else {
             return Ok(());
         };
+        let [before, after] = contrast(before, after);
         let mut description = format!(
-            "the invariant \"{name}\" does not hold after entry {} (command: {}, reply: {})\n  before: {}\n  after:  {}",
+            "the invariant \"{name}\" does not hold after entry {} (command: {}, reply: {})\n  before: {before}\n  after:  {after}",
             entry.index,
             truncated_debug(&command),
-            truncated_debug(reply),
-            truncated_debug(before),
-            truncated_debug(after)
+            truncated_debug(reply)
         );
         if version < A::VERSION {
             description += &format!(
@@ -176,9 +216,9 @@ impl<A: Comparable> History<A> {
     fn compare(&self, state: &mut A, position: usize) -> Result<Option<String>, Finding> {
         let step = &self.log[position];
         let reply = apply_entry(state, &step.entry)?;
-        let (what, one, other) = match () {
-            () if reply != step.reply => ("replies", truncated_debug(&step.reply), truncated_debug(&reply)),
-            () if *state != step.state => ("states", truncated_debug(&step.state), truncated_debug(state)),
+        let (what, [one, other]) = match () {
+            () if reply != step.reply => ("replies", contrast(&step.reply, &reply)),
+            () if *state != step.state => ("states", contrast(&step.state, state)),
             () => return Ok(None),
         };
         let (index, command) = (step.entry.index, truncated_debug(&decode_entry::<A>(&step.entry)?.1));
@@ -221,7 +261,7 @@ impl<A: Comparable> History<A> {
         let bytes = save(state, version).map_err(|error| wrong_snapshot(&error))?;
         let loaded = self.load(&bytes).map_err(|error| wrong_snapshot(&error))?;
         if loaded != *state {
-            let (saved, loaded) = (truncated_debug(state), truncated_debug(&loaded));
+            let [saved, loaded] = contrast(state, &loaded);
             return Err(wrong_snapshot(&format!(
                 "a loaded state differs from the saved one\n  saved:  {saved}\n  loaded: {loaded}"
             )));
@@ -239,8 +279,14 @@ impl<A: Comparable> History<A> {
 /// Returns the snapshot that a replica writes in a cluster of this version.
 pub(super) fn save<A: Application>(state: &A, version: u32) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
-    snapshot_view(state.clone(), version).write_to(&mut bytes).map_err(|error| error.to_string())?;
+    snapshot_view(state, version).write_to(&mut bytes).map_err(|error| error.to_string())?;
     Ok(bytes)
+}
+
+/// Like [`save`] in the program's own version, but without the checks.
+pub(super) fn encoded<A: Application>(state: &A) -> Option<Vec<u8>> {
+    let mut bytes = Vec::new();
+    frozen_state::write(state, A::VERSION, &mut bytes).ok().map(|_| bytes)
 }
 
 /// Returns the entry that `execute` proposes in a cluster of this version, or `None` if it refuses the command.

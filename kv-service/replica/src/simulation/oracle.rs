@@ -185,7 +185,9 @@ impl<Old: Comparable, A: Comparable> Record<Old, A> {
             }
             None => {}
         }
-        self.new.check_invariants(position)
+        self.new.check_invariants(position)?;
+        // The old program's digest may be unreliable, because a new version is the cure.
+        self.new.check_digest()
     }
 
     fn start(&self, program: Program) -> Node<Old, A> {

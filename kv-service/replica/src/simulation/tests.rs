@@ -118,3 +118,109 @@ fn a_nan_is_not_reported_as_nondeterminism() {
     let failure = Simulation::new(Ratio::default, |_, ratio| ratio.0).chart(chart.path()).run().unwrap_err();
     assert!(failure.description.contains("look for a NaN"), "{failure}");
 }
+
+/// Its clones share the list, and `metrics`, which is not part of the state.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(from = "Vec<u64>", into = "Vec<u64>")]
+struct SharedList<const MUTATES: bool> {
+    list: Arc<parking_lot::Mutex<Vec<u64>>>,
+    metrics: Arc<std::sync::atomic::AtomicU64>,
+}
+
+impl<const MUTATES: bool> From<Vec<u64>> for SharedList<MUTATES> {
+    fn from(list: Vec<u64>) -> Self {
+        Self { list: Arc::new(list.into()), metrics: Arc::default() }
+    }
+}
+
+impl<const MUTATES: bool> From<SharedList<MUTATES>> for Vec<u64> {
+    fn from(shared: SharedList<MUTATES>) -> Self {
+        shared.list.lock().clone()
+    }
+}
+
+impl<const MUTATES: bool> PartialEq for SharedList<MUTATES> {
+    fn eq(&self, other: &Self) -> bool {
+        Vec::from(self.clone()) == Vec::from(other.clone())
+    }
+}
+
+impl<const MUTATES: bool> Application for SharedList<MUTATES> {
+    type Command = u64;
+    type Reply = ();
+
+    fn apply(&mut self, number: u64) {
+        self.metrics.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        match number {
+            0 if MUTATES => self.list.lock().reverse(),
+            0..20 => self.list = Arc::new(vec![number, number + 1].into()),
+            _ => {}
+        }
+    }
+}
+
+fn run_one_seed<A: Comparable<Command = u64> + Default>() -> Result<Report, Failure> {
+    let chart = tempfile::NamedTempFile::new().unwrap();
+    Simulation::new(A::default, |dice, _| dice.below(40)).seeds(0..1).chart(chart.path()).run()
+}
+
+#[test]
+fn clones_may_share_only_immutable_or_unserialized_data() {
+    run_one_seed::<SharedList<false>>().unwrap();
+    let failure = run_one_seed::<SharedList<true>>().unwrap_err();
+    assert!(failure.cause == Cause::SharedState && failure.description.contains("(command: 0)"), "{failure}");
+}
+
+#[test]
+fn a_digest_that_depends_on_the_order_of_a_hash_set_is_rejected() {
+    #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+    struct Parities(std::collections::HashSet<u64>);
+
+    impl Application for Parities {
+        type Command = u64;
+        type Reply = ();
+
+        fn apply(&mut self, number: u64) {
+            self.0.insert(number % 2);
+        }
+
+        fn state_digest(&self, _: u32) -> Option<u64> {
+            crate::digest_of(&format!("{self:?}"))
+        }
+    }
+
+    let failure = run_one_seed::<Parities>().unwrap_err();
+    assert!(failure.cause == Cause::Digest && failure.description.contains("BTreeSet"), "{failure}");
+}
+
+#[test]
+fn an_unguarded_rule_for_an_aged_state_is_found_and_the_difference_is_shown() {
+    /// Version 2 gives up on a job after fewer attempts, whatever the command's version.
+    #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+    struct Attempts<const VERSION: u32>(std::collections::BTreeMap<u64, Result<u8, String>>);
+
+    impl<const VERSION: u32> Application for Attempts<VERSION> {
+        type Command = u64;
+        type Reply = ();
+        const VERSION: u32 = VERSION;
+
+        fn apply(&mut self, job: u64) {
+            let attempts = self.0.entry(job).or_insert(Ok(0));
+            match attempts {
+                Ok(15) if VERSION == 2 && job >= 80 => *attempts = Err("given up".to_owned()),
+                Ok(count) => *count += 1,
+                Err(_) => {}
+            }
+        }
+
+        fn old_version(_: u32) -> Option<crate::OldVersion<Self>> {
+            Some(crate::OldVersion::commands(|job: u64| job, |job| Some(*job)))
+        }
+    }
+
+    let chart = tempfile::NamedTempFile::new().unwrap();
+    let upgrade = Simulation::new(Attempts::<2>::default, |dice, _| dice.below(100))
+        .upgrade_from(Attempts::<1>::default, |dice, _| dice.below(100));
+    let failure = upgrade.seeds(0..5).chart(chart.path()).run().unwrap_err();
+    assert!(failure.cause == Cause::ChangedRule && failure.description.contains("given up"), "{failure}");
+}

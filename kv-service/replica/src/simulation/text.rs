@@ -15,6 +15,25 @@ pub(super) fn truncated_debug(value: &impl Debug) -> String {
     }
 }
 
+/// Formats two values of one type. Long ones are shown around their first difference.
+pub(super) fn contrast<T: Debug>(one: &T, other: &T) -> [String; 2] {
+    if is_short(one) && is_short(other) {
+        return [one, other].map(truncated_debug);
+    }
+    let texts = [one, other].map(sorted);
+    let common = texts[0].chars().zip(texts[1].chars()).take_while(|(one, other)| one == other).count();
+    let start = common.saturating_sub(MAX_DISPLAY_CHARS / 2);
+    texts.map(|text| {
+        let rest: String = text.chars().skip(start).collect();
+        let lead = if start > 0 { "…" } else { "" };
+        format!("{lead}{}", truncated_debug(&format_args!("{rest}")))
+    })
+}
+
+pub(super) fn is_short(value: &impl Debug) -> bool {
+    format!("{value:?}").chars().count() <= MAX_DISPLAY_CHARS
+}
+
 /// The name of the variant or struct. It is empty for a tuple.
 pub(super) fn name(value: &impl Debug) -> String {
     format!("{value:?}").chars().take_while(|letter| letter.is_alphanumeric() || *letter == '_').collect()

@@ -33,6 +33,7 @@ impl Clone for Large {
 impl Application for Large {
     type Command = ();
     type Reply = ();
+    const CLONES_ARE_INDEPENDENT: bool = true;
 
     fn apply(&mut self, (): ()) {
         self.0 += 1;

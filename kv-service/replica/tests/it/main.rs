@@ -3,16 +3,21 @@
 #[path = "../../../testkit/addresses.rs"]
 mod addresses;
 mod builder;
+mod client_addresses;
 mod databases;
 mod digests;
 mod disasters;
+mod encodings;
 mod failures;
+#[path = "../replica_faults/json_encoding.rs"]
+mod json;
 mod large_states;
 mod leading;
 mod mistakes;
 mod orderly_stop;
 mod preferred_leader;
 mod standing;
+mod unreliable_digests;
 mod versions;
 #[path = "../../../testkit/waiting.rs"]
 mod waiting;

@@ -175,8 +175,7 @@ async fn a_rule_that_changes_on_all_replicas_is_reported_until_the_old_state_ret
         assert_matches!(&found, Err(CompareError::Different(text)) if text.contains("agreed"));
     }
     let backup = site.dir.path().join("backup");
-    assert!(new[0].save_backup(&backup).await.is_ok(), "no alarm prevents a backup to a new path");
-    assert!(new[0].save_backup(&backup).await.is_err(), "the alarm protects the earlier file");
+    assert!(new[0].save_backup(&backup).await.is_err() && !backup.exists());
     assert_eq!(new[0].execute(&1).await, Err(ProposeError::Diverged));
     take_snapshot(&new[2]).await;
     stop_all(new).await;
@@ -187,7 +186,7 @@ async fn a_rule_that_changes_on_all_replicas_is_reported_until_the_old_state_ret
     let save_backup = |at: usize| old[at].save_backup(site.dir.path().join(format!("backup{at}")));
     assert!(save_backup(0).await.is_ok());
     assert!(save_backup(0).await.is_err(), "no file is replaced while the replicas differ");
-    assert!(save_backup(2).await.is_ok());
+    assert!(save_backup(2).await.is_err());
     stop_all(old).await;
 
     // Without the other members, only the replay alarm remains.

@@ -2,18 +2,22 @@
 
 use std::assert_matches;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use kv_service_replica::Consistency::{Linearizable, Serializable};
 use kv_service_replica::{
-    Event, ExtraOptions, Options, ProposeError, ReadError, Survivor, with_call_timeout,
+    Event, ExtraOptions, LogIndex, Options, ProposeError, ReadError, ReplicaBuilder, Survivor,
+    with_call_timeout,
 };
+use tokio::net::TcpListener;
+use tokio::sync::Notify;
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::time::timeout;
 
 use super::digests::start;
-use super::{Counter, Node, TestSite, leader, sum};
+use super::{Counter, Node, TestSite, leader, proxy, sum};
 use crate::waiting::{WAIT_TIMEOUT, eventually};
 
 const MOMENT: Duration = Duration::from_millis(300);
@@ -58,8 +62,8 @@ async fn an_outvoted_replica_is_silent_gives_up_leadership_and_serves_again_once
     .await;
     eventually("a sound leader", async || (leader(&replicas).await != 2).then_some(())).await;
     let backup = site.dir.path().join("backup");
+    assert!(replicas[2].save_backup(&backup).await.is_err() && !backup.exists());
     replicas[0].save_backup(&backup).await.unwrap();
-    assert!(replicas[2].save_backup(&backup).await.is_err());
     assert!(replicas[2].problem().unwrap().contains("serves no reads or commands"));
     assert_eq!(replicas[2].members().await.unwrap().len(), 3);
 
@@ -127,27 +131,99 @@ async fn a_leader_whose_task_panics_gives_way_until_no_replica_is_better() {
     let site = TestSite::new(3);
     let replicas: Vec<_> = site.start_three().await.into_iter().map(Arc::new).collect();
     let (sender, mut starts) = unbounded_channel();
-    let tasks = replicas.iter().cloned().map(|replica| {
-        let sender = sender.clone();
+    let fails = Arc::new(AtomicBool::new(true));
+    let spawn_task = |replica: &Arc<Node>| {
+        let (replica, sender, fails) = (Arc::clone(replica), sender.clone(), Arc::clone(&fails));
         tokio::spawn(async move {
             let task = async |_| {
                 sender.send(()).unwrap();
-                panic!("the task fails")
+                assert!(!fails.load(Ordering::SeqCst), "the task fails");
             };
             replica.while_leading(task).await
         })
-    });
-    let ends = timeout(WAIT_TIMEOUT, join_all(tasks)).await.expect("each replica leads once");
+    };
+    let ends = timeout(WAIT_TIMEOUT, join_all(replicas.iter().map(spawn_task))).await;
+    let ends = ends.expect("each replica leads once");
     assert!(ends.iter().all(|end| end.as_ref().is_err_and(|error| error.is_panic())));
     assert_eq!(starts.recv_many(&mut Vec::new(), 9).await, 3);
-    assert!(
-        replicas.iter().all(|replica| replica.problem().is_some_and(|text| text.contains("has panicked")))
-    );
     assert_eq!(replicas[0].execute(&1).await, Ok(1));
-
-    tokio::select! {
-        stopped = replicas[0].while_leading(async |_| sender.send(()).unwrap()) => panic!("{stopped}"),
-        started = timeout(WAIT_TIMEOUT, starts.recv()) => assert_eq!(started, Ok(Some(()))),
+    assert!(timeout(MOMENT, replicas[0].while_leading(async |_| ())).await.is_err());
+    for replica in &replicas {
+        let problem = replica.problem().expect("another task hides no panic");
+        assert!(problem.contains("has panicked (it::standing::a_leader_whose_task"), "{problem}");
     }
+
+    fails.store(false, Ordering::SeqCst);
+    spawn_task(&replicas[0]);
+    assert_eq!(timeout(WAIT_TIMEOUT, starts.recv()).await, Ok(Some(())));
     assert_eq!(replicas[0].problem(), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_outvoted_leader_sends_no_snapshot_even_after_its_restart() {
+    let site = TestSite::new(3);
+    let start = async |at: usize| {
+        let address = site.addresses[at].parse().unwrap();
+        let mut options = Options::new(site.dir.path().join(at.to_string()), address, &site.addresses);
+        (options.raft.retained_entries, options.raft.max_lag_bytes) = (1, 0);
+        let mut builder = ReplicaBuilder::new(options);
+        builder.extra.log.segment_bytes = 256 << 10;
+        builder.start(Counter(i64::from(at == 2))).await.unwrap()
+    };
+    let [good, absent, wrong] = [0, 1, 2].map(start);
+    let (good, absent, mut wrong) = tokio::join!(good, absent, wrong);
+    wait_until_silent(&wrong).await;
+    absent.stop().await.unwrap();
+    // The log keeps whole segments, and all entries after the second-newest snapshot.
+    let mut last = LogIndex::ZERO;
+    for commands in [199, 1] {
+        for _ in 0..commands {
+            good.execute(&1).await.unwrap();
+        }
+        last = good.node().applied_index();
+        eventually("a snapshot", async || {
+            wrong.node().trigger_snapshot().await;
+            wrong.node().status().await.filter(|status| status.raft.snapshot.index >= last)
+        })
+        .await;
+    }
+    good.stop().await.unwrap();
+
+    let absent = start(1).await;
+    for _ in 0..2 {
+        let leads = async || wrong.leaders().next().await.filter(|now| now.is_leader);
+        eventually("the outvoted leader", leads).await;
+        assert!(timeout(3 * MOMENT, absent.node().wait_applied(last)).await.is_err());
+        wrong.stop().await.unwrap();
+        wrong = start(2).await;
+    }
+    let _good = start(0).await;
+    let read = async || absent.read(Linearizable, |counter| counter.0).await.ok();
+    assert_eq!(eventually("a read", read).await, 200);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removed_replica_answers_no_reads_even_if_the_leader_could_not_tell_it() {
+    for is_reachable in [true, false] {
+        let site = TestSite::new(4);
+        let disconnect = Arc::new(Notify::new());
+        let listener = TcpListener::bind(&site.addresses[2]).await.unwrap();
+        let proxy = tokio::spawn(proxy(listener, site.addresses[3].clone(), Arc::clone(&disconnect)));
+        let listen = |at| (at == 2).then(|| site.addresses[3].parse().unwrap());
+        let replicas =
+            join_all((0..3).map(|at| site.start(at, "", move |_, extra| extra.listen = listen(at)))).await;
+        replicas[2].execute(&5).await.unwrap();
+        let successor = replicas[0].node().status().await.unwrap().raft.id;
+        _ = replicas[2].node().transfer_leadership(Some(successor)).await;
+        if !is_reachable {
+            proxy.abort();
+            _ = proxy.await;
+            disconnect.notify_waiters();
+        }
+        eventually("the removal", async || replicas[0].remove_member(&site.addresses[2]).await.ok()).await;
+        let read = async || with_call_timeout(MOMENT, replicas[2].read(Serializable, |_| ())).await;
+        eventually("a refused read", async || read().await.err()).await;
+        assert!(timeout(MOMENT, replicas[2].events().next()).await.is_err());
+        assert!(replicas[2].problem().unwrap().contains("is not a member"));
+    }
 }

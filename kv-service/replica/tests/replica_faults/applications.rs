@@ -4,7 +4,7 @@
 use std::cell::OnceCell;
 use std::io::{self, Write};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use std::{fs, thread};
 
@@ -15,12 +15,17 @@ use kv_service_replica::{
 use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 
+use crate::corruption::Corruption;
+use crate::encoding::Stored;
 use crate::tally::Tally;
 
 /// The number of transactions after which a database writes its file.
 const CHECKPOINT_INTERVAL: u64 = 50;
 
 pub(crate) const MAX_SESSIONS: u64 = 3;
+
+/// Appending this id only clears a [`Corruption`].
+pub(crate) const REPAIR: u64 = 0;
 
 thread_local! {
     /// Set on the threads of a run's runtime. A state cannot hold it, because a snapshot replaces the whole state.
@@ -94,42 +99,71 @@ impl Reply {
 }
 
 /// The end of a journal. A read returns the current one, and a write the one that it replaces.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Tail {
     pub(crate) length: usize,
     pub(crate) last: Option<u64>,
+    /// That of the state which gave the answer.
+    #[serde(skip)]
+    pub(crate) corruption: Corruption,
+}
+
+impl PartialEq for Tail {
+    fn eq(&self, other: &Self) -> bool {
+        (self.length, self.last) == (other.length, other.last)
+    }
 }
 
 impl Tail {
     pub(crate) fn of(ids: &[u64]) -> Self {
-        Self { length: ids.len(), last: ids.last().copied() }
+        Self { length: ids.len(), last: ids.last().copied(), corruption: Corruption::None }
     }
 }
 
 /// Version 1.
-#[derive(Clone, Default, Serialize, Deserialize)]
-pub(crate) struct OldJournal(pub(crate) Vec<u64>);
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct OldJournal {
+    pub(crate) ids: Vec<u64>,
+    pub(crate) corruption: Corruption,
+}
 
-impl Application for OldJournal {
-    type Command = u64;
+impl OldJournal {
+    pub(crate) fn tail(&self) -> Tail {
+        Tail { corruption: self.corruption, ..Tail::of(&self.ids) }
+    }
+
+    fn append(&mut self, id: u64) -> Tail {
+        let before = self.tail();
+        match id {
+            REPAIR => self.corruption = Corruption::None,
+            _ => self.ids.push(id),
+        }
+        before
+    }
+
+    fn digest(&self) -> Option<u64> {
+        digest_of(&(&self.ids, self.corruption as u8))
+    }
+}
+
+impl Application for Stored<OldJournal> {
+    type Command = Stored<u64>;
     type Reply = Tail;
 
-    fn apply(&mut self, id: u64) -> Tail {
-        let before = Tail::of(&self.0);
-        self.0.push(id);
-        before
+    fn apply(&mut self, Stored(id): Stored<u64>) -> Tail {
+        self.0.append(id)
     }
 
     fn state_digest(&self, _: u32) -> Option<u64> {
         delay_digest();
-        digest_of(&self.0)
+        self.0.digest()
     }
 }
 
 /// Version 2.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Journal {
-    pub(crate) ids: Vec<u64>,
+    pub(crate) old: OldJournal,
     /// The number of commands that were applied with the rules of version 2.
     pub(crate) new_commands: u64,
     sessions: Sessions<Tail>,
@@ -137,53 +171,75 @@ pub(crate) struct Journal {
 
 impl Default for Journal {
     fn default() -> Self {
-        Self { ids: Vec::new(), new_commands: 0, sessions: Sessions::new(MAX_SESSIONS) }
+        Self { old: OldJournal::default(), new_commands: 0, sessions: Sessions::new(MAX_SESSIONS) }
     }
 }
 
-impl Application for Journal {
-    type Command = Command;
-    type Reply = Reply;
-    const VERSION: u32 = 2;
-
-    fn apply(&mut self, command: Command) -> Reply {
-        self.apply_at(Self::VERSION, command)
-    }
-
-    fn apply_at(&mut self, version: u32, command: Command) -> Reply {
+impl Journal {
+    fn apply(&mut self, version: u32, command: Command) -> Reply {
         self.new_commands += u64::from(version >= 2);
-        let mut append = |id| {
-            let before = Tail::of(&self.ids);
-            self.ids.push(id);
-            before
-        };
         match command {
-            Command::Append(id) | Command::NewAppend(id) => Reply::Appended(append(id)),
+            Command::Append(id) | Command::NewAppend(id) => Reply::Appended(self.old.append(id)),
             Command::Open(nonce) => Reply::Opened(self.sessions.open(nonce)),
-            Command::InSession { session, request, id } => self
-                .sessions
-                .apply(session, request, || append(id))
-                .map_or_else(Reply::Refused, Reply::Appended),
+            Command::InSession { session, request, id } => {
+                let append = |journal: &mut Self| journal.old.append(id);
+                match Sessions::apply_to(self, |journal| &mut journal.sessions, session, request, append) {
+                    Ok(tail) => Reply::Appended(Tail { corruption: self.old.corruption, ..tail }),
+                    Err(error) => Reply::Refused(error),
+                }
+            }
         }
     }
 
+    fn digest(&self, version: u32) -> Option<u64> {
+        delay_digest();
+        let old = self.old.digest();
+        if version == 1 { old } else { digest_of(&(old, self.new_commands, &self.sessions)) }
+    }
+}
+
+impl Application for Stored<Journal> {
+    type Command = Stored<Command>;
+    type Reply = Reply;
+    const VERSION: u32 = 2;
+
+    fn apply(&mut self, command: Stored<Command>) -> Reply {
+        self.apply_at(Self::VERSION, command)
+    }
+
+    fn apply_at(&mut self, version: u32, Stored(command): Stored<Command>) -> Reply {
+        self.0.apply(version, command)
+    }
+
     fn old_version(_: u32) -> Option<OldVersion<Self>> {
-        let old = OldVersion::commands(Command::Append, |command: &Command| command.to_old());
+        let old = OldVersion::commands(
+            |Stored(id)| Stored(Command::Append(id)),
+            |command: &Stored<Command>| command.0.to_old().map(Stored),
+        );
         Some(old.state(
-            |OldJournal(ids)| Self { ids, ..Self::default() },
-            |journal: &Self| OldJournal(journal.ids.clone()),
+            |Stored(old)| Self(Journal { old, ..Journal::default() }),
+            |journal: &Self| Stored(journal.0.old.clone()),
         ))
     }
 
     fn state_digest(&self, version: u32) -> Option<u64> {
-        delay_digest();
-        if version == 1 { digest_of(&self.ids) } else { digest_of(self) }
+        self.0.digest(version)
+    }
+}
+
+/// A database's contents, which the test can also reach behind the replica's back.
+#[derive(Clone)]
+pub(crate) struct Tables(Arc<Mutex<Journal>>);
+
+impl Tables {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Journal> {
+        self.0.lock().expect("no panic holds the lock")
     }
 }
 
 /// Keeps a journal in a file. Like a database without fsync, it loses its latest transactions when it is closed.
 pub(crate) struct Database<const VERSION: u32> {
-    pub(crate) journal: Journal,
+    pub(crate) tables: Tables,
     applied: EntryId,
     transactions: u64,
     file: PathBuf,
@@ -197,19 +253,24 @@ impl<const VERSION: u32> Database<VERSION> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => (EntryId::ZERO, Journal::default()),
             read => postcard::from_bytes(&read.expect("the file is readable")).expect("the file is intact"),
         };
-        Self { journal, applied, transactions: 0, file, tally: OnceCell::new() }
+        let tables = Tables(Arc::new(Mutex::new(journal)));
+        Self { tables, applied, transactions: 0, file, tally: OnceCell::new() }
     }
 
     fn checkpoint(&self) -> Result<(), ApplyError> {
+        let mut journal = self.tables.lock().clone();
+        if journal.old.corruption == Corruption::Unnoticed {
+            journal.old.corruption = Corruption::None;
+        }
         let mut file = NamedTempFile::new_in(self.file.parent().ok_or("the file has no directory")?)?;
-        file.write_all(&postcard::to_vec(&(self.applied, &self.journal))?)?;
+        file.write_all(&postcard::to_vec(&(self.applied, journal))?)?;
         file.persist(&self.file)?;
         Ok(())
     }
 }
 
 impl<const VERSION: u32> DiskApplication for Database<VERSION> {
-    type Command = Command;
+    type Command = Stored<Command>;
     type Reply = Reply;
     const VERSION: u32 = VERSION;
 
@@ -217,12 +278,13 @@ impl<const VERSION: u32> DiskApplication for Database<VERSION> {
         Ok(self.applied)
     }
 
-    fn apply(&mut self, batch: Batch<Command>) -> Result<Vec<Reply>, ApplyError> {
+    fn apply(&mut self, batch: Batch<Stored<Command>>) -> Result<Vec<Reply>, ApplyError> {
         if batch.previous != self.applied {
             return Err("the batch does not follow the stored entry".into());
         }
         let commands = batch.commands.into_iter();
-        let replies = commands.map(|(version, command)| self.journal.apply_at(version, command)).collect();
+        let replies =
+            commands.map(|(version, Stored(command))| self.tables.lock().apply(version, command)).collect();
         self.applied = batch.last;
         self.transactions += 1;
         if self.transactions.is_multiple_of(CHECKPOINT_INTERVAL) {
@@ -232,30 +294,31 @@ impl<const VERSION: u32> DiskApplication for Database<VERSION> {
     }
 
     fn freeze(&self) -> Result<DatabaseView, ApplyError> {
-        let journal = self.journal.clone();
+        let journal = self.tables.lock().clone();
         let applied = self.applied;
         Ok(Box::new(move |snapshot| {
-            snapshot.record(&journal.ids)?;
+            snapshot.checked_record(&Stored(journal.old))?;
             if snapshot.version() >= 2 {
-                snapshot.checked_record(&(journal.new_commands, journal.sessions))?;
+                snapshot.checked_record(&Stored((journal.new_commands, journal.sessions)))?;
             }
             Ok(applied)
         }))
     }
 
     fn freeze_canonical(&self) -> Result<Option<DatabaseView>, ApplyError> {
-        let view = self.freeze()?;
+        let journal = self.tables.lock().clone();
+        let applied = self.applied;
         Ok(Some(Box::new(move |snapshot| {
-            delay_digest();
-            view(snapshot)
+            snapshot.record(&journal.digest(snapshot.version()))?;
+            Ok(applied)
         })))
     }
 
     fn restore(&mut self, snapshot: &mut SnapshotReader<'_>) -> Result<(), ApplyError> {
-        let ids = snapshot.record()?.ok_or("the snapshot is empty")?;
-        self.journal = match snapshot.record()? {
-            Some((new_commands, sessions)) => Journal { ids, new_commands, sessions },
-            None => Journal { ids, ..Journal::default() },
+        let Stored(old) = snapshot.record()?.ok_or("the snapshot is empty")?;
+        *self.tables.lock() = match snapshot.record()? {
+            Some(Stored((new_commands, sessions))) => Journal { old, new_commands, sessions },
+            None => Journal { old, ..Journal::default() },
         };
         self.applied = snapshot.finish()?;
         if let Some(tally) = self.tally.get() {
@@ -264,7 +327,8 @@ impl<const VERSION: u32> DiskApplication for Database<VERSION> {
         self.checkpoint()
     }
 
-    fn old_version(_: u32) -> Option<OldCommands<Command>> {
-        Some(OldCommands::new(|old| old, |command: &Command| command.to_old().map(Command::Append)))
+    fn old_version(_: u32) -> Option<OldCommands<Stored<Command>>> {
+        let to_old = |command: &Stored<Command>| command.0.to_old().map(|id| Stored(Command::Append(id)));
+        Some(OldCommands::new(|old| old, to_old))
     }
 }

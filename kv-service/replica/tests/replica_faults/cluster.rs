@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::fmt::{Display, Write};
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +39,11 @@ pub(crate) struct Slot {
     /// Held from a replica's end until its next start.
     outage: Mutex<()>,
     is_retired: Cell<bool>,
+    corrupted: Corrupted,
 }
+
+/// The name of the replica whose state the run has corrupted.
+type Corrupted = Rc<RefCell<Option<String>>>;
 
 impl Slot {
     /// Returns `None` if the replica is down, or ends during the call.
@@ -65,7 +70,8 @@ impl Slot {
         self.running.borrow().as_deref().and_then(leads).flatten().is_some_and(|now| now.is_leader)
     }
 
-    /// Cancels the replica's calls, and takes it. Fails if the replica has halted or reports divergence.
+    /// Cancels the replica's calls, and takes it. Fails if the replica has halted or reports a divergence that the run
+    /// has not caused.
     pub(crate) async fn take(&self) -> Result<Option<Node>, Violation> {
         let Some(node) = self.running.send_replace(None) else { return Ok(None) };
         while Rc::strong_count(&node) > 1 {
@@ -75,7 +81,10 @@ impl Slot {
         if let Some(stopped) = stopped.filter(|stopped| !stopped.is_orderly) {
             return Err(Violation { rule: "KeepsRunning", detail: format!("{}: {stopped}", self.name) });
         }
-        if let Some(difference) = with_replica!(&*node, replica => replica.difference()) {
+        let is_innocent = |name: &String| self.corrupted.borrow().as_ref() != Some(name);
+        if let Some(difference) = with_replica!(&*node, replica => replica.difference())
+            && difference.groups.iter().filter(|group| group.iter().any(is_innocent)).count() > 1
+        {
             return Err(Violation { rule: "EqualStates", detail: format!("{}: {difference}", self.name) });
         }
         Ok(Rc::into_inner(node))
@@ -87,6 +96,7 @@ pub(crate) struct Cluster {
     pub(crate) network: Arc<Network>,
     pub(crate) tally: Arc<Tally>,
     pub(crate) log: RefCell<String>,
+    pub(crate) corrupted: Corrupted,
     seed: u64,
     began: Instant,
     dir: TempDir,
@@ -96,6 +106,7 @@ impl Cluster {
     pub(crate) fn new(schedule: &Schedule, tally: Arc<Tally>) -> Self {
         let network = Network::new(Arc::clone(&tally));
         let addresses: Vec<_> = (0..REPLICAS).map(|replica| network.new_address(replica)).collect();
+        let corrupted = Corrupted::default();
         let slot = |replica: usize| Slot {
             name: format!("r{replica}"),
             address: RefCell::new(addresses[replica].clone()),
@@ -105,12 +116,14 @@ impl Cluster {
             running: watch::Sender::new(None),
             outage: Mutex::new(()),
             is_retired: Cell::new(false),
+            corrupted: Rc::clone(&corrupted),
         };
         Self {
             slots: (0..REPLICAS).map(slot).collect(),
             network,
             tally,
             log: RefCell::default(),
+            corrupted,
             seed: schedule.seed,
             began: Instant::now(),
             dir: tempfile::tempdir().expect("a temporary directory"),
@@ -119,6 +132,10 @@ impl Cluster {
 
     pub(crate) fn now(&self) -> Duration {
         self.began.elapsed()
+    }
+
+    pub(crate) fn directory(&self, slot: &Slot) -> PathBuf {
+        self.dir.path().join(&slot.name)
     }
 
     pub(crate) fn note(&self, text: impl Display) {
@@ -152,7 +169,7 @@ impl Cluster {
     pub(crate) async fn start(&self, replica: usize) -> Result<(), Violation> {
         let slot = &self.slots[replica];
         let address = slot.address.borrow().parse().expect("an address");
-        let mut options = Options::new(self.dir.path().join(&slot.name), address, slot.list.borrow().iter());
+        let mut options = Options::new(self.directory(slot), address, slot.list.borrow().iter());
         options.name.clone_from(&slot.name);
         // A replica that misses about a second of writes needs a snapshot.
         options.snapshots.every_bytes = 64 << 10;

@@ -8,6 +8,7 @@ use serde_json::json;
 
 use crate::Violation;
 use crate::applications::Tail;
+use crate::corruption::Corruption;
 use crate::tally::Tally;
 
 #[derive(Debug)]
@@ -89,6 +90,9 @@ impl<'a> History<'a> {
         if !positions.is_empty() {
             return Err(Violation { rule: "TrueReplies", detail: format!("nobody wrote {positions:?}") });
         }
+        if let Some(leak) = effects.iter().find(|effect| effect.seen.corruption == Corruption::Outvoted) {
+            return Err(violation("WrongStateIsSilent", leak.call, "an outvoted state has answered"));
+        }
         effects.sort_by_key(Effect::rank);
         Ok(Self { effects, journal })
     }
@@ -112,6 +116,31 @@ impl<'a> History<'a> {
             }
             let binding = equals.iter().filter(|effect| !effect.is_unknown && !effect.is_serializable());
             first_ended = binding.map(|effect| effect.call).chain(first_ended).min_by_key(|call| call.ended);
+        }
+        Ok(())
+    }
+
+    /// Checks that no replica's local read misses what that replica has answered before, even across a restart.
+    pub(crate) fn check_local_order(&self) -> Result<(), Violation> {
+        // For each replica, the call that ended first, among those that saw a longer journal.
+        let mut first_ended = BTreeMap::<Option<usize>, &Call>::new();
+        for equals in self.effects.chunk_by(|one, other| one.rank() == other.rank()).rev() {
+            for read in equals.iter().filter(|effect| effect.is_serializable()).map(|effect| effect.call) {
+                if let Some(missed) = first_ended.get(&read.replica).filter(|later| later.ended < read.began)
+                {
+                    return Err(violation(
+                        "NeverBackInTime",
+                        read,
+                        &format!("a local read missed {missed:?}"),
+                    ));
+                }
+            }
+            for call in equals.iter().filter(|effect| !effect.is_unknown).map(|effect| effect.call) {
+                let first = first_ended.entry(call.replica).or_insert(call);
+                if call.ended < first.ended {
+                    *first = call;
+                }
+            }
         }
         Ok(())
     }

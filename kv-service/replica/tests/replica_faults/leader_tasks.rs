@@ -12,6 +12,7 @@ use crate::Violation;
 use crate::applications::{Command, Database, Journal, Reply, Tail};
 use crate::callers::Callers;
 use crate::cluster::Cluster;
+use crate::encoding::Stored;
 use crate::node::Node;
 
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
@@ -41,23 +42,23 @@ impl<'a> LeaderTasks<'a> {
     async fn run_on(&self, callers: &Callers<'_>, at: usize, node: &Node) {
         match node {
             Node::OldInMemory(replica) => {
-                self.lead(callers, at, replica, async |term, id| term.execute(&id).await).await;
+                self.lead(callers, at, replica, async |term, id| term.execute(&Stored(id)).await).await;
             }
             Node::InMemory(replica) => {
-                let append = async |term: LeaderTerm<'_, Simple<Journal>>, id| {
-                    term.execute(&Command::Append(id)).await.map(Reply::tail)
+                let append = async |term: LeaderTerm<'_, Simple<Stored<Journal>>>, id| {
+                    term.execute(&Stored(Command::Append(id))).await.map(Reply::tail)
                 };
                 self.lead(callers, at, replica, append).await;
             }
-            Node::OldOnDisk(replica) => {
+            Node::OldOnDisk(replica, _) => {
                 let append = async |term: LeaderTerm<'_, OnDisk<Database<1>>>, id| {
-                    term.execute(&Command::Append(id)).await.map(Reply::tail)
+                    term.execute(&Stored(Command::Append(id))).await.map(Reply::tail)
                 };
                 self.lead(callers, at, replica, append).await;
             }
-            Node::OnDisk(replica) => {
+            Node::OnDisk(replica, _) => {
                 let append = async |term: LeaderTerm<'_, OnDisk<Database<2>>>, id| {
-                    term.execute(&Command::Append(id)).await.map(Reply::tail)
+                    term.execute(&Stored(Command::Append(id))).await.map(Reply::tail)
                 };
                 self.lead(callers, at, replica, append).await;
             }

@@ -1,20 +1,23 @@
 //! One interface to a running replica of either kind and either version.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use kv_service_replica::{
     Application, Consistency, DiskReplica, Event, ExtraOptions, Options, ProposeError, ReadError, Replica,
     ReplicaBuilder, Simple, StartError,
 };
 
-use crate::applications::{Command, Database, Journal, OldJournal, Reply, Tail};
+use crate::applications::{Command, Database, Journal, OldJournal, Reply, Tables, Tail};
+use crate::corruption::Corruption;
+use crate::encoding::Stored;
 use crate::tally::Tally;
 
 pub(crate) enum Node {
-    OldInMemory(Replica<Simple<OldJournal>>),
-    InMemory(Replica<Simple<Journal>>),
-    OldOnDisk(DiskReplica<Database<1>>),
-    OnDisk(DiskReplica<Database<2>>),
+    OldInMemory(Replica<Simple<Stored<OldJournal>>>),
+    InMemory(Replica<Simple<Stored<Journal>>>),
+    OldOnDisk(DiskReplica<Database<1>>, Tables),
+    OnDisk(DiskReplica<Database<2>>, Tables),
 }
 
 /// Evaluates an expression for the replica in a [`Node`], whose type differs between the variants.
@@ -23,8 +26,8 @@ macro_rules! with_replica {
         match $node {
             Node::OldInMemory($replica) => $body,
             Node::InMemory($replica) => $body,
-            Node::OldOnDisk($replica) => $body,
-            Node::OnDisk($replica) => $body,
+            Node::OldOnDisk($replica, _) => $body,
+            Node::OnDisk($replica, _) => $body,
         }
     };
 }
@@ -51,10 +54,14 @@ impl Node {
                 builder(options, extra).start_state_machine(Simple::default()).await.map(Self::InMemory)
             }
             Binary { is_on_disk: true, is_upgraded: false } => {
-                builder(options, extra).start_on_disk(Database::open(file)).await.map(Self::OldOnDisk)
+                let database = Database::open(file);
+                let tables = database.tables.clone();
+                Ok(Self::OldOnDisk(builder(options, extra).start_on_disk(database).await?, tables))
             }
             Binary { is_on_disk: true, is_upgraded: true } => {
-                builder(options, extra).start_on_disk(Database::open(file)).await.map(Self::OnDisk)
+                let database = Database::open(file);
+                let tables = database.tables.clone();
+                Ok(Self::OnDisk(builder(options, extra).start_on_disk(database).await?, tables))
             }
         }
     }
@@ -62,27 +69,69 @@ impl Node {
     pub(crate) async fn request(&self, command: Command) -> Result<Reply, ProposeError> {
         let old_id = command.id_for_old_binary().ok_or(ProposeError::TooNew { version: 1 });
         match self {
-            Self::OldInMemory(replica) => replica.execute(&old_id?).await.map(Reply::Appended),
-            Self::InMemory(replica) => replica.execute(&command).await,
-            Self::OldOnDisk(replica) => replica.execute(&Command::Append(old_id?)).await,
-            Self::OnDisk(replica) => replica.execute(&command).await,
+            Self::OldInMemory(replica) => replica.execute(&Stored(old_id?)).await.map(Reply::Appended),
+            Self::InMemory(replica) => replica.execute(&Stored(command)).await,
+            Self::OldOnDisk(replica, _) => replica.execute(&Stored(Command::Append(old_id?))).await,
+            Self::OnDisk(replica, _) => replica.execute(&Stored(command)).await,
         }
     }
 
     pub(crate) async fn tail(&self, consistency: Consistency) -> Result<Tail, ReadError> {
         match self {
-            Self::OldInMemory(replica) => replica.read(consistency, |old| Tail::of(&old.0)).await,
-            Self::InMemory(replica) => replica.read(consistency, |journal| Tail::of(&journal.ids)).await,
-            Self::OldOnDisk(replica) => replica.read(consistency, |db| Tail::of(&db.journal.ids)).await,
-            Self::OnDisk(replica) => replica.read(consistency, |db| Tail::of(&db.journal.ids)).await,
+            Self::OldInMemory(replica) => replica.read(consistency, |old| old.0.tail()).await,
+            Self::InMemory(replica) => replica.read(consistency, |journal| journal.0.old.tail()).await,
+            Self::OldOnDisk(replica, _) => replica.read(consistency, |db| db.tables.lock().old.tail()).await,
+            Self::OnDisk(replica, _) => replica.read(consistency, |db| db.tables.lock().old.tail()).await,
         }
     }
 
     pub(crate) async fn journal(&self, consistency: Consistency) -> Result<Journal, ReadError> {
         match self {
-            Self::InMemory(replica) => replica.read(consistency, Journal::clone).await,
-            Self::OnDisk(replica) => replica.read(consistency, |db| db.journal.clone()).await,
-            Self::OldInMemory(_) | Self::OldOnDisk(_) => unreachable!("every schedule upgrades all replicas"),
+            Self::InMemory(replica) => replica.read(consistency, |journal| journal.0.clone()).await,
+            Self::OnDisk(replica, _) => replica.read(consistency, |db| db.tables.lock().clone()).await,
+            Self::OldInMemory(_) | Self::OldOnDisk(..) => {
+                unreachable!("every schedule upgrades all replicas")
+            }
+        }
+    }
+
+    pub(crate) async fn corruption(&self) -> Corruption {
+        self.with_corruption(|found| *found).await
+    }
+
+    /// Returns whether the state had the corruption `from`.
+    pub(crate) async fn replace_corruption(&self, from: Corruption, to: Corruption) -> bool {
+        let replace = move |found: &mut Corruption| {
+            let is_expected = *found == from;
+            if is_expected {
+                *found = to;
+            }
+            is_expected
+        };
+        self.with_corruption(replace).await
+    }
+
+    /// Bypasses the replica's guards. Never returns if the replica has stopped.
+    async fn with_corruption<R: Send + 'static>(
+        &self,
+        access: impl FnOnce(&mut Corruption) -> R + Copy + Send + 'static,
+    ) -> R {
+        loop {
+            let result = match self {
+                Self::OldInMemory(replica) => {
+                    replica.node().maintain(move |old| access(&mut old.0.0.corruption)).await
+                }
+                Self::InMemory(replica) => {
+                    replica.node().maintain(move |new| access(&mut new.0.0.old.corruption)).await
+                }
+                Self::OldOnDisk(_, tables) | Self::OnDisk(_, tables) => {
+                    Some(access(&mut tables.lock().old.corruption))
+                }
+            };
+            match result {
+                Some(result) => return result,
+                None => tokio::time::sleep(Duration::from_millis(1)).await,
+            }
         }
     }
 
@@ -91,8 +140,8 @@ impl Node {
         match self {
             Self::OldInMemory(replica) => count_gaps(replica, tally).await,
             Self::InMemory(replica) => count_gaps(replica, tally).await,
-            Self::OldOnDisk(replica) => count_restores(replica, Arc::clone(tally)).await,
-            Self::OnDisk(replica) => count_restores(replica, Arc::clone(tally)).await,
+            Self::OldOnDisk(replica, _) => count_restores(replica, Arc::clone(tally)).await,
+            Self::OnDisk(replica, _) => count_restores(replica, Arc::clone(tally)).await,
         }
         std::future::pending().await
     }

@@ -18,7 +18,7 @@ use crate::leader_tasks::LeaderTasks;
 use crate::node::{Node, with_replica};
 use crate::schedule::{Change, FOUNDERS, Fault, REPLICAS, Schedule, Target};
 use crate::tally::Tally;
-use crate::{Violation, orderly_stop, session_clients};
+use crate::{Violation, corruption, orderly_stop, session_clients};
 
 /// How long the cluster may take to form, and to recover once the faults have ended.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -55,11 +55,12 @@ pub(crate) fn run(schedule: &Schedule) -> Outcome {
         .expect("a runtime");
     let mut porcupine_lines = String::new();
     let verdict = runtime.block_on(run.run()).and_then(|journal| {
-        run.leader_tasks.check(&journal.ids)?;
+        run.leader_tasks.check(&journal.old.ids)?;
         let calls = run.callers.calls.borrow();
-        let history = History::new(&calls, &journal.ids, &tally)?;
+        let history = History::new(&calls, &journal.old.ids, &tally)?;
         porcupine_lines = history.porcupine_lines(schedule.seed);
-        history.check_linearizable(&tally)
+        history.check_linearizable(&tally)?;
+        history.check_local_order()
     });
     Outcome { verdict, tally, log: cluster.log.take(), porcupine_lines }
 }
@@ -139,6 +140,9 @@ impl Run<'_> {
                 let replica = cluster.resolve(target).await;
                 cluster.note(format_args!("r{replica} is cut off for {lasts:?}: {cut:?}"));
                 cluster.network.partition(replica, cut, lasts).await;
+            }
+            Fault::Corruption { target, restarts } => {
+                corruption::inject(cluster, cluster.resolve(target).await, restarts).await?;
             }
             Fault::Resets => {
                 for _ in 0..10 {

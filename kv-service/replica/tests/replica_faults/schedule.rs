@@ -58,6 +58,11 @@ pub(crate) enum Fault {
         cut: Cut,
         lasts: Duration,
     },
+    /// Corrupts the state of the target, or of the next replica that serves. See `corruption`.
+    Corruption {
+        target: Target,
+        restarts: bool,
+    },
     /// Closes all connections several times, which loses requests and responses.
     Resets,
     /// The target compares the states, and the next digest in the cluster takes a long time.
@@ -124,6 +129,7 @@ impl Dice {
             let target = self.target();
             faults.push(self.outage(target, Restart::Moved));
         }
+        faults.push(Fault::Corruption { target: self.target(), restarts: self.0.random() });
         let mut timed: Vec<_> =
             faults.into_iter().map(|fault| (self.millis(0..FAULT_MILLIS), fault)).collect();
         timed.extend(self.upgrade(upgrades_early));

@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 /// The events that a run must contain.
-const REQUIRED: [&str; 26] = [
+const REQUIRED: [&str; 28] = [
     "kills",
     "kills of a leader",
     "clean stops",
@@ -20,6 +20,8 @@ const REQUIRED: [&str; 26] = [
     "snapshots installed in memory",
     "snapshots installed in a database",
     "slow digests",
+    "replicas outvoted",
+    "terms of an outvoted replica",
     "version rises during faults",
     "writes refused",
     "writes refused as too new",

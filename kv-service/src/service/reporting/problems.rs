@@ -61,7 +61,8 @@ const fn classify(kind: ProblemKind) -> (Severity, &'static str) {
         | ProblemKind::SnapshotFails
         | ProblemKind::ClusterStuck
         | ProblemKind::CommandTooNew
-        | ProblemKind::TaskPanicked => (Error, "find-the-cause-of-a-problem"),
+        | ProblemKind::TaskPanicked
+        | ProblemKind::UnreliableDigest => (Error, "find-the-cause-of-a-problem"),
         ProblemKind::CorruptStorage => (Error, "a-data-folder-is-damaged"),
         ProblemKind::DiskStuck | ProblemKind::WritesStalled => (Error, "a-disk-hangs-or-fails"),
         ProblemKind::Diverged => (Error, "members-have-different-data"),
