@@ -188,11 +188,14 @@ impl Step {
 /// Each round overwrites the history of the previous one, which has passed.
 fn replica_commands(seeds: &str, first_seed: u64) -> Vec<String> {
     let history = format!("\"${{CARGO_TARGET_DIR:-$PWD/target}}/replica-history-{first_seed}.jsonl\"");
-    let test = "cargo xtask test --slow -p kv-service-replica -- --test replica_faults -- --nocapture";
-    vec![
-        format!("KV_SEEDS={seeds} KV_HISTORY={history} {test}"),
-        format!("cargo run --manifest-path xtask/porcupine/Cargo.toml -- {history}"),
-    ]
+    let commands = ["replica_faults", "replica_faults_json"].map(|target| {
+        let test = format!("cargo xtask test --slow -p kv-service-replica -- --test {target} -- --nocapture");
+        [
+            format!("KV_SEEDS={seeds} KV_HISTORY={history} {test}"),
+            format!("cargo run --manifest-path xtask/porcupine/Cargo.toml -- {history}"),
+        ]
+    });
+    commands.concat()
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {

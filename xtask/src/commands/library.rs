@@ -75,8 +75,8 @@ pub(crate) fn run() -> Result<ExitCode> {
     command::run(bank.cargo(["test"]).env("RUST_BACKTRACE", "0"))?;
     println!(
         "library: the example has {lines} lines and builds {crates} crates. {PAYMENTS} payments were each \
-         applied exactly once across a leader failover and across an upgrade. The state survived a mixed cluster \
-         with the last release, a backup restore and disaster recovery. That release's programs compile without a \
+         applied exactly once across a leader failover and across an upgrade. The state survived an upgrade \
+         from the last release under load, a backup restore and disaster recovery. That release's programs compile without a \
          warning. Three replicas shared their application's port, and the recipes work."
     );
     Ok(ExitCode::SUCCESS)
@@ -233,26 +233,14 @@ fn test_upgrade_under_load(bank: &Crate, source: &str) -> Result<()> {
     let mut replicas = (0..3).map(|at| start(&old, at)).collect::<Result<Vec<_>>>()?;
     let mut balance = 0;
     for at in 0..3 {
-        let (payer, batch_size) = ((at + 1) % 3, PAYMENTS / 3);
+        let payer = (at + 1) % 3;
         replicas[payer].expect("pay bob 5000", &format!("Ok(Some({}))", 5000 * (at + 1)))?;
         if at > 0 {
             for line in ["freeze bob", "pay eve -5 10"] {
                 replicas[0].expect(line, "Err(TooNew { version: 1 })")?;
             }
         }
-        replicas[payer].send(&"pay ann 1\n".repeat(batch_size as usize))?;
-        for count in 0..batch_size {
-            balance += 1;
-            let response = replicas[payer].read_response()?;
-            ensure!(
-                response == format!("Ok(Some({balance}))"),
-                "payment {balance} returned an unexpected result: {response}"
-            );
-            if count == batch_size / 10 {
-                drop(replicas.remove(at));
-                replicas.insert(at, start(&new, at)?);
-            }
-        }
+        restart_under_load(&mut replicas, at, &mut balance, || start(&new, at))?;
         replicas[at].request("show")?;
     }
     replicas[0].expect("freeze bob", "Ok(Some(15000))")?;
@@ -276,6 +264,35 @@ fn test_upgrade_under_load(bank: &Crate, source: &str) -> Result<()> {
         refusal.contains("this binary is at version 1"),
         "the old binary should have refused to start with a version error, but printed: {refusal}"
     );
+    Ok(())
+}
+
+/// Kills replica `at` and starts its successor, while the next replica executes a third of the payments to Ann. Each must
+/// be applied exactly once.
+fn restart_under_load(
+    replicas: &mut Vec<Replica>,
+    at: usize,
+    balance: &mut u64,
+    start: impl Fn() -> Result<Replica>,
+) -> Result<()> {
+    let payer = (at + 1) % replicas.len();
+    let payments = PAYMENTS / 3;
+    // The second half is sent only after the restart, so the load lasts while the successor catches up.
+    let half = "pay ann 1\n".repeat(payments as usize / 2);
+    replicas[payer].send(&half)?;
+    for count in 0..payments {
+        *balance += 1;
+        let response = replicas[payer].read_response()?;
+        ensure!(
+            response == format!("Ok(Some({balance}))"),
+            "payment {balance} returned an unexpected result: {response}"
+        );
+        if count == payments / 10 {
+            drop(replicas.remove(at));
+            replicas.insert(at, start()?);
+            replicas[payer].send(&half)?;
+        }
+    }
     Ok(())
 }
 

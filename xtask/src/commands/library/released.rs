@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
-use super::{Crate, Replica, code_blocks, with_production_snippets};
+use super::{Crate, Replica, code_blocks, restart_under_load, with_production_snippets};
 use crate::commands::upgrade::last_release;
 use crate::scratch::free_addresses;
 use crate::{command, workspace};
@@ -18,8 +18,8 @@ pub(crate) fn read(path: &str) -> Result<String> {
     command::output(workspace::command("git").args(["show", &format!("{}:{path}", last_release())]))
 }
 
-/// Tests a rolling upgrade of the library and a rollback with three binaries: the released program with the released
-/// library, the same program with the last commit, and `source` with the last commit. Leaves `source` built in `bank`.
+/// Tests a rolling upgrade of the library and a rollback, under load, with three binaries: the released program with the
+/// released library, the same program with the last commit, and `source` with the last commit. Leaves `source` built in `bank`.
 pub(super) fn test_library_upgrade(bank: &Crate, source: &str) -> Result<()> {
     let guide = read("docs/library.md")?;
     let code = code_blocks(&guide, "rust src/main.rs");
@@ -61,8 +61,7 @@ pub(super) fn test_library_upgrade(bank: &Crate, source: &str) -> Result<()> {
             balance += 1;
             replica.expect("pay ann 1", &format!("Ok(Some({balance}))"))?;
         }
-        drop(replicas.remove(at));
-        replicas.insert(at, start(binary, at)?);
+        restart_under_load(&mut replicas, at, &mut balance, || start(binary, at))?;
         replicas[at].expect("show", &format!("Ok(Bank({{\"ann\": {balance}}}))"))?;
         // `compared` checks that the replicas have the same state. It runs on the current library.
         replicas[if binary == &old { 1 } else { at }].expect("compared", "Ok(())")?;
