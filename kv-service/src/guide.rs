@@ -11,6 +11,7 @@
 //! [shared_port]: #elsewhere-in-the-repository
 //! [gfs_master]: #elsewhere-in-the-repository
 //! [go_live]: #elsewhere-in-the-repository
+//! [protobuf]: #elsewhere-in-the-repository
 //! [examples]: #elsewhere-in-the-repository
 //!
 // The pages are symlinks into the repository's `docs`, which `cargo package` replaces with copies. Rustdoc uses the first
@@ -28,7 +29,7 @@
 //! | cluster membership and preferred leaders | `docs/members-reference.md` |
 //! | log retention | `docs/sizing.md` |
 //! | certificates | `docs/security.md` |
-//! | examples, including `shared_port`, `on_disk`, `gfs_master` and `go_live` | `kv-service/examples` |
+//! | examples, including `shared_port`, `on_disk`, `protobuf`, `gfs_master` and `go_live` | `kv-service/examples` |
 
 pub mod database {
     //! A tutorial that replicates SQLite.
@@ -39,6 +40,7 @@ pub mod database {
     //! [upgrade]: crate::replica::guide#upgrade-the-application
     //! [backups]: crate::replica::guide#backups-and-disaster-recovery
     //! [sessions]: crate::replica::guide#sessions-and-leader-tasks
+    //! [encoding]: crate::replica::guide#choose-the-encoding
     //! [log]: crate::replica::guide#large-states
     //! [on_disk]: crate::replica::guide#elsewhere-in-the-repository
     //!
