@@ -25,10 +25,11 @@ use std::time::Duration;
 
 use kv_service_node::calls::forward::Forwarder;
 use kv_service_node::catch_up::catch_up;
+use kv_service_node::data_dir::DataDirectory;
 use parking_lot::Mutex;
 use raft_core::RoleName;
 use raft_core::configuration::Configuration;
-use raft_core::node::NodeHandle;
+use raft_core::node::{Hooks, NodeHandle};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{LogIndex, NodeId};
 use tokio::sync::Notify;
@@ -39,7 +40,7 @@ use super::fingerprint::{BYTE_ORDER_ADVICE, Fingerprint};
 use super::proof::{Replay, ReplayCheck};
 use super::protocol::{Difference, DigestRequest, Purpose, Request};
 use super::standing::Standing;
-use super::versions;
+use super::{ExtraOptions, versions};
 use round::DigestResponse;
 pub(super) use round::Round;
 pub(super) use verdicts::Verdicts;
@@ -87,14 +88,37 @@ struct State {
     difference: Option<Difference>,
 }
 
+/// What earlier runs have recorded about this replica's state. It must guard the node from its first moment.
+pub(super) struct OwnChecks {
+    replay_check: ReplayCheck,
+    verdicts: Verdicts,
+    standing: Standing,
+}
+
+impl OwnChecks {
+    /// Adds the replay check and the snapshot guard to `hooks`. `version` is the cluster's version.
+    pub(super) fn load<M: StateMachine>(
+        directory: &DataDirectory,
+        node: NodeId,
+        extra: &ExtraOptions,
+        version: u32,
+        is_on_disk: bool,
+        hooks: &mut Hooks<M>,
+    ) -> (Self, Replay) {
+        let verdicts = Verdicts::load(directory.side_files(), node, extra, is_on_disk);
+        let replay_check = ReplayCheck::load(directory.side_files(), node);
+        let replay = replay_check.prepare(version, hooks);
+        let standing = Standing::new(verdicts.soundness(&replay_check), hooks);
+        (Self { replay_check, verdicts, standing }, replay)
+    }
+}
+
 impl<M: StateMachine> Comparison<M> {
     pub(super) fn new(
         node: NodeHandle<M>,
         forwarder: Forwarder,
         interval: Option<Duration>,
-        replay_check: ReplayCheck,
-        verdicts: Verdicts,
-        standing: Standing,
+        OwnChecks { replay_check, verdicts, standing }: OwnChecks,
     ) -> Self {
         verdicts.set_old_alarm(interval.is_some() && replay_check.problem().is_some());
         Self {

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use super::StartError;
-use super::comparison::{Comparison, Verdicts};
+use super::comparison::{Comparison, OwnChecks};
 use super::ending::{ExitWatcher, PortWatcher};
 use super::feed::Feed;
 use super::gate::Gate;
@@ -34,7 +34,6 @@ use super::remedies::REMEDIES;
 use super::replies::Replies;
 use super::requests::{HandlerParts, RequestHandler};
 use super::schemas::{Reflection, Schemas};
-use super::standing::Standing;
 use super::stop::Resources;
 use super::upgrade_snapshot::OldEntries;
 use super::{ExtraOptions, Options, Replica, join_blocking, recovery, terms, versions};
@@ -88,22 +87,13 @@ fn launch<M: StateMachine>(
     attach(&mut state_machine, &mut parts)?;
     let is_on_disk = state_machine.durably_applied().is_some();
     parts.founding_term = terms::founding(is_on_disk);
-    let verdicts = Verdicts::load(directory.side_files(), local.node_id, extra, is_on_disk);
-    let replay_check = ReplayCheck::load(directory.side_files(), local.node_id);
-    let replay = replay_check.prepare(version, &mut parts);
-    let standing = Standing::new(verdicts.soundness(&replay_check), &mut parts);
+    let (own_checks, replay) =
+        OwnChecks::load(&directory, local.node_id, extra, version, is_on_disk, &mut parts);
     let RunningNode { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
         connected.start(&Os, state_machine, parts, std::convert::identity)?;
 
     let Observers { replies, tags, old_entries, feed } = observers;
-    let comparison = Comparison::new(
-        node.clone(),
-        forwarder.clone(),
-        extra.compare_interval,
-        replay_check,
-        verdicts,
-        standing,
-    );
+    let comparison = Comparison::new(node.clone(), forwarder.clone(), extra.compare_interval, own_checks);
     let addresses = Arc::new(AddressRecorder::new(&node, &forwarder, &connector, &local));
     let handler_parts = HandlerParts {
         supported,

@@ -68,7 +68,7 @@ impl Verdicts {
         self.file.store(|| self.is_outvoted().then_some(self.node)).await;
     }
 
-    pub(crate) fn soundness(&self, replay: &ReplayCheck) -> Soundness {
+    pub(super) fn soundness(&self, replay: &ReplayCheck) -> Soundness {
         let has_alarm = replay.problem().is_some();
         let may_clear_alarm = !replay.is_checked() || self.has_old_alarm.load(Ordering::Relaxed);
         match self.vote.lock().0 {
