@@ -306,7 +306,9 @@ impl<M: StateMachine> Comparison<M> {
     pub(super) async fn round(self: &Arc<Self>, upgrade_to: Option<u32>) -> Option<Round> {
         let first = self.request_digests(upgrade_to, false).await?;
         let Some(mismatch) = first.difference() else {
-            self.state.lock().audited_groups.clear();
+            if first.verdict().is_some() {
+                self.state.lock().audited_groups.clear();
+            }
             return Some(first);
         };
         if mismatch.groups == self.state.lock().audited_groups {

@@ -150,8 +150,8 @@ impl Leaders {
         Self { id, observed, reported: None }
     }
 
-    /// The first call returns the current leader, and later calls wait for a change, also of its client address. Returns `None` once the replica has
-    /// stopped.
+    /// The first call returns the current leader, and later calls wait for a change, also of its client address.
+    /// Returns `None` once the replica has stopped.
     pub async fn next(&mut self) -> Option<Leadership> {
         // Check for shutdown first, because a stopped replica's last observation may still show it as leader.
         self.observed.has_changed().ok()?;
