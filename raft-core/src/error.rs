@@ -235,6 +235,9 @@ pub enum ReadError {
     /// This replica knows that its state is wrong. Use another replica.
     #[error("read: this replica's state is wrong: use another replica, and see `Replica::problem`")]
     Diverged,
+    /// This replica was removed from its cluster, so its state no longer changes. Use another replica.
+    #[error("read: this replica was removed from its cluster: use another replica")]
+    Removed,
 }
 
 /// Why a leadership transfer did not start. Nothing has changed.

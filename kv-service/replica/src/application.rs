@@ -73,7 +73,7 @@ pub trait Application: Clone + Encodable + Send + 'static {
 
     /// Returns the digest that replicas compare to detect divergence while the cluster is at `version`, or `None` to
     /// skip the comparison. Runs in the background on a clone. Equal states must have the same digest in every binary
-    /// that supports `version`. If a decoded copy of the state has another digest, the replica stops comparing, and reports
+    /// that supports `version`. If the replica finds that they do not, it stops comparing, and reports
     /// that in [`problem`](super::Replica::problem). That check misses a digest that varies only between processes.
     ///
     /// The default converts the state to its type for that version and calls [`digest_of`](super::digest_of), which

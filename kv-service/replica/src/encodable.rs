@@ -57,6 +57,8 @@ use super::encoding::{PostcardError, Unencodable};
 /// }
 /// ```
 ///
+/// Decoding must return exactly the value that was encoded. For floats, serde_json needs its feature `float_roundtrip`.
+///
 /// The library cannot look inside such a type:
 ///
 /// * It does not notice changed fields or variants, so only a new [version](super::Application::VERSION) protects the

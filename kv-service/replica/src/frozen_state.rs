@@ -39,7 +39,7 @@ enum FrozenState<A> {
 }
 
 /// Writes the state, and returns its `variant_checksum` if the decoded state must have the same.
-pub(super) fn write<A: Application>(state: &A, version: u32, out: &mut dyn Write) -> io::Result<Option<u64>> {
+fn write<A: Application>(state: &A, version: u32, out: &mut dyn Write) -> io::Result<Option<u64>> {
     match conversions::<A>(version) {
         // The old type may have different enum variants.
         Ok(Some(old)) => old.state_codec.write(state, version, out).map(|()| None),
@@ -47,6 +47,12 @@ pub(super) fn write<A: Application>(state: &A, version: u32, out: &mut dyn Write
         // cluster starts at version 1. Write the current format in that case too.
         Ok(None) | Err(_) => Native.write(state, A::VERSION, out).map(|()| variant_checksum(state)),
     }
+}
+
+/// Returns the bytes of an unchecked snapshot.
+pub(super) fn encoded(state: &impl Application, version: u32) -> Option<Vec<u8>> {
+    let mut bytes = Vec::new();
+    write(state, version, &mut bytes).ok().map(|_| bytes)
 }
 
 /// Like [`write`], but fails on evidence that the clone is not independent after all.

@@ -216,7 +216,8 @@ impl<A: Application> Replica<Simple<A>> {
     ///
     /// # Errors
     /// [`ReadError`] if no leader has confirmed the read within [`ExtraOptions::timeout`]. A serializable read needs a leader
-    /// only until the replica has caught up after its start, and once it is removed. [`ReadError::Diverged`] if the replica's state is wrong.
+    /// only until the replica has caught up after its start. [`ReadError::Diverged`] if the replica's state is wrong, and
+    /// [`ReadError::Removed`] if it has left the cluster.
     ///
     /// # Panics
     /// If `query` panics. The replica keeps running.
@@ -295,9 +296,13 @@ impl<M: StateMachine> Replica<M> {
     ) -> Result<R, ReadError> {
         let deadline = self.proposer.deadline();
         self.require_sound_state(deadline).await?;
-        // Enforces invariant `never back in time`.
         let facts = self.standing.current();
-        let consistency = if facts.is_current() { consistency } else { Consistency::Linearizable };
+        // A replica that has not caught up may be replaying configurations from before it was added.
+        if facts.is_removed && facts.has_caught_up {
+            return Err(ReadError::Removed);
+        }
+        // Enforces invariant `never back in time`.
+        let consistency = if facts.has_caught_up { consistency } else { Consistency::Linearizable };
         let result = self.proposer.read_until(deadline, consistency, self.standing.guard(query)).await??;
         if !facts.has_caught_up {
             self.standing.update(|facts| facts.has_caught_up = true);

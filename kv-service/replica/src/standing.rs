@@ -75,13 +75,8 @@ pub(super) enum Fitness {
 }
 
 impl Facts {
-    /// Whether the replica follows the cluster's log, so that it may answer from its own state.
-    pub(super) const fn is_current(&self) -> bool {
-        self.has_caught_up && !self.is_removed
-    }
-
     pub(super) fn serves(&self) -> bool {
-        self.is_current() && self.soundness == Soundness::Sound
+        self.has_caught_up && !self.is_removed && self.soundness == Soundness::Sound
     }
 
     /// Whether the state after entry `index` may leave this replica. An unchecked state may, because the check itself can

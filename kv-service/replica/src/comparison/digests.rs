@@ -23,8 +23,9 @@ const ENTRY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many times the wait is repeated for an upgrade, as long as new entries are committed.
 const UPGRADE_ENTRY_WAITS: u64 = 4;
 
-/// A digest this fast is always checked against one decoded copy, so that an unreliable one is reported early.
+/// A digest this fast is always checked against a few decoded copies, so that an unreliable one is reported early.
 const FAST_DIGEST: Duration = Duration::from_millis(5);
+const QUICK_COPIES: u32 = 2;
 
 impl<M: StateMachine> Comparison<M> {
     pub(super) fn cached_fingerprint(&self, request: DigestRequest) -> Option<Fingerprint> {
@@ -98,7 +99,13 @@ impl<M: StateMachine> Comparison<M> {
         let compute = move || {
             let fingerprint = sample.fingerprint();
             let took = start.elapsed();
-            let copies = if purpose.is_audit { AUDIT_COPIES } else { u32::from(took < FAST_DIGEST) };
+            let copies = if purpose.is_audit {
+                AUDIT_COPIES
+            } else if took < FAST_DIGEST {
+                QUICK_COPIES
+            } else {
+                0
+            };
             (fingerprint, took, sample.is_repeatable(copies), guard.or(claimed))
         };
         let (fingerprint, took, is_repeatable, _guard) = spawn_blocking(compute).await.ok()?;
@@ -160,7 +167,8 @@ impl<M: StateMachine> Comparison<M> {
         let guard = Arc::clone(&self.digest_lock).lock_owned().await;
         let (fingerprint, sample, _) =
             spawn_blocking(move || (sample.fingerprint(), sample, guard)).await.ok()?;
-        if !self.replay_check.contradicts(fingerprint?) {
+        // A database serves until the alarm is raised, so that must not wait.
+        if !self.replay_check.contradicts(fingerprint?) || !sample.can_be_copied() {
             // Freeing a large state is slow.
             spawn_blocking(move || drop(sample));
             return fingerprint;

@@ -12,11 +12,12 @@ use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Write};
 
 use raft_core::types::{EntryId, LogIndex, Term};
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::DatabaseView;
 use crate::digest::skipped_field;
 use crate::encodable::{Encodable, Stored};
-use crate::encoding::{self, UNSUPPORTED, Unencodable};
+use crate::encoding::{self, PostcardError, UNSUPPORTED, Unencodable};
 
 const BUFFER_BYTES: usize = 64 << 10;
 const MAX_HEADER_FRAME_BYTES: u64 = 16;
@@ -199,9 +200,24 @@ impl<'a> SnapshotReader<'a> {
     ///
     /// # Errors
     /// If the disk read fails, or the record does not decode as `T`.
-    pub fn record<T: Encodable>(&mut self) -> io::Result<Option<T>> {
+    pub fn record<T: DeserializeOwned>(&mut self) -> io::Result<Option<T>> {
+        self.next_record(|payload| Ok(postcard::take_from_bytes(payload).map_err(PostcardError::from)?))
+    }
+
+    /// Like [`record`](Self::record), but also for a type with [its own encoding](Encodable).
+    ///
+    /// # Errors
+    /// The errors of [`record`](Self::record).
+    pub fn checked_record<T: Encodable>(&mut self) -> io::Result<Option<T>> {
+        self.next_record(encoding::take)
+    }
+
+    fn next_record<T>(
+        &mut self,
+        take: impl FnOnce(&[u8]) -> Result<(T, &[u8]), Unencodable>,
+    ) -> io::Result<Option<T>> {
         let Some(payload) = self.remaining_payload()? else { return Ok(None) };
-        let reason = match encoding::take(payload) {
+        let reason = match take(payload) {
             Ok((record, [])) => {
                 self.position = self.frame.len();
                 return Ok(Some(record));
@@ -342,7 +358,7 @@ mod tests {
 
     #[test]
     fn a_restore_that_ignores_errors_gets_no_entry_id() {
-        fn restore_ignoring_errors<T: Encodable>(mut bytes: &[u8]) -> io::Result<EntryId> {
+        fn restore_ignoring_errors<T: DeserializeOwned>(mut bytes: &[u8]) -> io::Result<EntryId> {
             let mut snapshot = SnapshotReader::open(&mut bytes)?;
             while let Ok(Some(_)) = snapshot.record::<T>() {}
             snapshot.finish()

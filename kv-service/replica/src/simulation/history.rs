@@ -16,10 +16,10 @@ use raft_core::types::LogIndex;
 use super::text::{contrast, truncated_debug};
 use super::{Cause, Transition};
 use crate::application::{Application, Simple, codec};
-use crate::comparison::sample::{UNRELIABLE_DIGEST, fingerprint_of};
+use crate::comparison::sample::fingerprint_of;
 use crate::encoding::{append_trailer, encode};
 use crate::ending::panic_message;
-use crate::frozen_state::{self, snapshot_view};
+use crate::frozen_state::{encoded, snapshot_view};
 
 /// The number of replays used to rule out nondeterminism. One is not enough, because a hash map can have the same
 /// iteration order twice by chance.
@@ -34,6 +34,9 @@ const WRONG_SNAPSHOT: &str = "The encoding must keep every field, so look for #[
 
 const SHARED_STATE: &str = "Replicas cannot compare such states. Store the data directly instead of behind `Arc<Mutex<_>>`, \
     or copy it in `Clone`";
+
+const STABLE_DIGEST: &str = "Use a BTreeMap or BTreeSet instead of a HashMap or HashSet, or implement `state_digest` so \
+    that it ignores their order and the fields that are not encoded";
 
 type Invariant<A> = (String, Box<dyn Fn(&Transition<'_, A>) -> bool + Send + Sync>);
 type Generator<A> = Box<dyn Fn(&mut Dice, &A) -> <A as Application>::Command + Send + Sync>;
@@ -136,7 +139,7 @@ impl<A: Comparable> History<A> {
 
     /// Applies a command that no node has applied yet.
     pub(super) fn append(&mut self, entry: Entry) -> Result<(), Finding> {
-        let before = encoded(self.state());
+        let before = encoded(self.state(), A::VERSION);
         let mut state = self.state().clone();
         let reply = apply_entry(&mut state, &entry)?;
         self.check_unchanged(before, &entry)?;
@@ -158,7 +161,7 @@ impl<A: Comparable> History<A> {
     /// Checks that applying `entry` to a clone has left the newest state as it was encoded `before`.
     fn check_unchanged(&self, before: Option<Vec<u8>>, entry: &Entry) -> Result<(), Finding> {
         let Some((before, after)) =
-            before.zip(encoded(self.state())).filter(|(before, after)| before != after)
+            before.zip(encoded(self.state(), A::VERSION)).filter(|(before, after)| before != after)
         else {
             return Ok(());
         };
@@ -180,10 +183,15 @@ impl<A: Comparable> History<A> {
     /// Checks that a copy of the newest state has the same digest. A copy that is not equal fails at the next snapshot.
     pub(super) fn check_digest(&self) -> Result<(), Finding> {
         let state = self.state();
-        let Some(copy) = encoded(state).and_then(|bytes| self.load(&bytes).ok()) else { return Ok(()) };
+        let Some(copy) = encoded(state, A::VERSION).and_then(|bytes| self.load(&bytes).ok()) else {
+            return Ok(());
+        };
         let digests = fingerprint_of(state, A::VERSION).zip(fingerprint_of(&copy, A::VERSION));
         if digests.is_some_and(|(one, other)| one.differs_from(other)) && copy == *state {
-            let description = format!("{UNRELIABLE_DIGEST}\n  state: {}", truncated_debug(state));
+            let description = format!(
+                "a decoded copy of the state is equal, but has another digest, so comparing replicas would prove nothing: {}\n{STABLE_DIGEST}",
+                truncated_debug(state)
+            );
             return Err(Finding { cause: Cause::Digest, description });
         }
         Ok(())
@@ -281,12 +289,6 @@ pub(super) fn save<A: Application>(state: &A, version: u32) -> Result<Vec<u8>, S
     let mut bytes = Vec::new();
     snapshot_view(state, version).write_to(&mut bytes).map_err(|error| error.to_string())?;
     Ok(bytes)
-}
-
-/// Like [`save`] in the program's own version, but without the checks.
-pub(super) fn encoded<A: Application>(state: &A) -> Option<Vec<u8>> {
-    let mut bytes = Vec::new();
-    frozen_state::write(state, A::VERSION, &mut bytes).ok().map(|_| bytes)
 }
 
 /// Returns the entry that `execute` proposes in a cluster of this version, or `None` if it refuses the command.

@@ -10,9 +10,10 @@ use raft_core::testing::dice::Dice;
 use raft_core::types::LogIndex;
 
 use super::compatibility::ProgramPair;
-use super::history::{Comparable, Entry, Finding, History, Subject, encoded};
+use super::history::{Comparable, Entry, Finding, History, Subject};
 use super::oracle::OldProgram;
 use crate::ending::panic_message;
+use crate::frozen_state::encoded;
 
 /// RNG stream id for the commands, distinct from the simulator's streams.
 const STREAM: u64 = 0xC0E0 << 32;
@@ -50,7 +51,7 @@ fn run<Old: Comparable, A: Comparable>(
         new.append(entry.clone())?;
         old.append(entry).map_err(Finding::in_old_program)?;
         ProgramPair { old: &old, new: &new, replies_match }.check_step(position)?;
-        state_bytes += encoded(new.state()).map_or(0, |bytes| bytes.len());
+        state_bytes += encoded(new.state(), A::VERSION).map_or(0, |bytes| bytes.len());
     }
     Ok(())
 }

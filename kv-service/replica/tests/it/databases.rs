@@ -259,3 +259,25 @@ async fn a_database_that_blocks_when_dropped_does_not_hide_its_error() {
     let reason = replica.stopped().await.reason;
     assert!(reason.contains("does not follow the stored entry"), "{reason}");
 }
+
+#[tokio::test]
+async fn a_database_that_fails_its_replay_check_needs_no_leader_to_refuse_reads() {
+    let site = TestSite::new(3);
+    let replicas = join_all((0..3).map(|at| start::<1>(&site, at, Quirk::None))).await;
+    replicas[0].execute(&Push(5)).await.unwrap();
+    // A change of leader would add an entry after the stored digest.
+    let mut leads = Vec::new();
+    for replica in &replicas {
+        replica.compared().await.unwrap();
+        leads.push(replica.is_leader().await.unwrap());
+    }
+    let follower = leads.iter().position(|leads| !leads).unwrap();
+    replicas[follower].stop_shared().await.unwrap();
+    for replica in replicas {
+        replica.stop().await.unwrap();
+    }
+    corrupt(&site, follower);
+    let alone = start::<1>(&site, follower, Quirk::None).await;
+    eventually("the alarm", async || alone.problem().filter(|text| text.contains("had agreed"))).await;
+    assert_eq!(alone.execute(&Push(1)).await, Err(ProposeError::Diverged));
+}

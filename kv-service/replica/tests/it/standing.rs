@@ -222,7 +222,7 @@ async fn a_removed_replica_answers_no_reads_even_if_the_leader_could_not_tell_it
         }
         eventually("the removal", async || replicas[0].remove_member(&site.addresses[2]).await.ok()).await;
         let read = async || with_call_timeout(MOMENT, replicas[2].read(Serializable, |_| ())).await;
-        eventually("a refused read", async || read().await.err()).await;
+        eventually("a refused read", async || (read().await == Err(ReadError::Removed)).then_some(())).await;
         assert!(timeout(MOMENT, replicas[2].events().next()).await.is_err());
         assert!(replicas[2].problem().unwrap().contains("is not a member"));
     }

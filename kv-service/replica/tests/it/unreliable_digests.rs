@@ -2,12 +2,13 @@
 
 use std::assert_matches;
 use std::collections::{BTreeSet, HashSet};
+use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use kv_service_replica::Consistency::Linearizable;
-use kv_service_replica::{Application, CompareError, OldVersion, Replica, Simple, digest_of};
+use kv_service_replica::{Application, CompareError, OldVersion, ReadError, Replica, Simple, digest_of};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::TestSite;
@@ -112,6 +113,54 @@ async fn a_fast_digest_is_reported_before_any_mismatch() {
         replica.problem().filter(|text| text.contains("proves nothing"))
     })
     .await;
+}
+
+#[tokio::test]
+async fn an_order_that_depends_on_the_history_of_a_set_is_reported() {
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Survivors(HashSet<u32, BuildHasherDefault<DefaultHasher>>);
+    impl Application for Survivors {
+        type Command = ();
+        type Reply = ();
+
+        fn apply(&mut self, (): ()) {
+            self.0.extend(0..1000);
+            self.0.retain(|number| *number < 20);
+        }
+
+        fn state_digest(&self, _: u32) -> Option<u64> {
+            digest_of(&format!("{:?}", self.0))
+        }
+    }
+    let site = TestSite::new(1);
+    let replica = start(&site, 0, Survivors::default()).await;
+    eventually("a report", async || {
+        replica.execute(&()).await.unwrap();
+        replica.problem().filter(|text| text.contains("proves nothing"))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_difference_in_data_that_a_snapshot_loses_is_still_outvoted() {
+    #[derive(Clone, Serialize, Deserialize)]
+    struct Derived(#[serde(skip)] bool, u8);
+    impl Application for Derived {
+        type Command = ();
+        type Reply = ();
+
+        fn apply(&mut self, (): ()) {}
+
+        fn state_digest(&self, _: u32) -> Option<u64> {
+            digest_of(&(self.0, self.1))
+        }
+    }
+    for majority in [false, true] {
+        let site = TestSite::new(3);
+        let replicas = join_all((0..3).map(|at| start(&site, at, Derived(majority ^ (at == 2), 0)))).await;
+        let is_refused = async || replicas[2].read(Linearizable, |_| ()).await == Err(ReadError::Diverged);
+        eventually("a refused read", async || is_refused().await.then_some(())).await;
+    }
 }
 
 /// A counter that all its clones share. `DECLARED` claims the opposite.

@@ -315,8 +315,8 @@ impl<const VERSION: u32> DiskApplication for Database<VERSION> {
     }
 
     fn restore(&mut self, snapshot: &mut SnapshotReader<'_>) -> Result<(), ApplyError> {
-        let Stored(old) = snapshot.record()?.ok_or("the snapshot is empty")?;
-        *self.tables.lock() = match snapshot.record()? {
+        let Stored(old) = snapshot.checked_record()?.ok_or("the snapshot is empty")?;
+        *self.tables.lock() = match snapshot.checked_record()? {
             Some(Stored((new_commands, sessions))) => Journal { old, new_commands, sessions },
             None => Journal { old, ..Journal::default() },
         };
