@@ -70,7 +70,6 @@ impl Network {
     }
 
     /// Adds TLS to a listener, if the node uses it.
-    #[cfg_attr(not(feature = "tls"), expect(clippy::unused_self, reason = "only TLS changes the listener"))]
     pub fn wrap_peer_listener(&self, listener: Box<dyn Listener>) -> Box<dyn Listener> {
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.peer_tls {

@@ -61,6 +61,7 @@ impl Application for Sum {
     type Command = u64;
     type Reply = ();
     const VERSION: u32 = 2;
+    const CLONES_ARE_INDEPENDENT: bool = true;
 
     fn apply(&mut self, more: u64) {
         self.sum += more;
