@@ -125,6 +125,9 @@ impl Tail {
 pub(crate) struct OldJournal {
     pub(crate) ids: Vec<u64>,
     pub(crate) corruption: Corruption,
+    /// Set from outside, and lost when a snapshot replaces the state.
+    #[serde(skip)]
+    pub(crate) is_watched: bool,
 }
 
 impl OldJournal {
@@ -243,8 +246,6 @@ pub(crate) struct Database<const VERSION: u32> {
     applied: EntryId,
     transactions: u64,
     file: PathBuf,
-    /// Set once the replica has started, so that loading its own snapshot does not count.
-    pub(crate) tally: OnceCell<Arc<Tally>>,
 }
 
 impl<const VERSION: u32> Database<VERSION> {
@@ -254,7 +255,7 @@ impl<const VERSION: u32> Database<VERSION> {
             read => postcard::from_bytes(&read.expect("the file is readable")).expect("the file is intact"),
         };
         let tables = Tables(Arc::new(Mutex::new(journal)));
-        Self { tables, applied, transactions: 0, file, tally: OnceCell::new() }
+        Self { tables, applied, transactions: 0, file }
     }
 
     fn checkpoint(&self) -> Result<(), ApplyError> {
@@ -321,9 +322,6 @@ impl<const VERSION: u32> DiskApplication for Database<VERSION> {
             None => Journal { old, ..Journal::default() },
         };
         self.applied = snapshot.finish()?;
-        if let Some(tally) = self.tally.get() {
-            tally.count("snapshots installed in a database");
-        }
         self.checkpoint()
     }
 

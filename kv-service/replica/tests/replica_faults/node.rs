@@ -1,12 +1,12 @@
 //! One interface to a running replica of either kind and either version.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use kv_service_replica::{
     Application, Consistency, DiskReplica, Event, ExtraOptions, Options, ProposeError, ReadError, Replica,
     ReplicaBuilder, Simple, StartError,
 };
+use tokio::time::sleep;
 
 use crate::applications::{Command, Database, Journal, OldJournal, Reply, Tables, Tail};
 use crate::corruption::Corruption;
@@ -96,70 +96,74 @@ impl Node {
     }
 
     pub(crate) async fn corruption(&self) -> Corruption {
-        self.with_corruption(|found| *found).await
+        self.with_state(|state| state.corruption).await
     }
 
     /// Returns whether the state had the corruption `from`.
     pub(crate) async fn replace_corruption(&self, from: Corruption, to: Corruption) -> bool {
-        let replace = move |found: &mut Corruption| {
-            let is_expected = *found == from;
+        let replace = move |state: &mut OldJournal| {
+            let is_expected = state.corruption == from;
             if is_expected {
-                *found = to;
+                state.corruption = to;
             }
             is_expected
         };
-        self.with_corruption(replace).await
+        self.with_state(replace).await
     }
 
     /// Bypasses the replica's guards. Never returns if the replica has stopped.
-    async fn with_corruption<R: Send + 'static>(
+    async fn with_state<R: Send + 'static>(
         &self,
-        access: impl FnOnce(&mut Corruption) -> R + Copy + Send + 'static,
+        access: impl FnOnce(&mut OldJournal) -> R + Copy + Send + 'static,
     ) -> R {
         loop {
             let result = match self {
-                Self::OldInMemory(replica) => {
-                    replica.node().maintain(move |old| access(&mut old.0.0.corruption)).await
-                }
-                Self::InMemory(replica) => {
-                    replica.node().maintain(move |new| access(&mut new.0.0.old.corruption)).await
-                }
-                Self::OldOnDisk(_, tables) | Self::OnDisk(_, tables) => {
-                    Some(access(&mut tables.lock().old.corruption))
-                }
+                Self::OldInMemory(replica) => replica.node().maintain(move |old| access(&mut old.0.0)).await,
+                Self::InMemory(replica) => replica.node().maintain(move |new| access(&mut new.0.0.old)).await,
+                Self::OldOnDisk(_, tables) | Self::OnDisk(_, tables) => Some(access(&mut tables.lock().old)),
             };
             match result {
                 Some(result) => return result,
-                None => tokio::time::sleep(Duration::from_millis(1)).await,
+                None => sleep(Duration::from_millis(1)).await,
             }
         }
     }
 
     /// Counts the snapshots that the replica receives from a leader, until it ends.
-    pub(crate) async fn count_snapshots(&self, tally: &Arc<Tally>) {
+    pub(crate) async fn count_snapshots(&self, tally: &Tally) {
+        let event = match self {
+            Self::OldInMemory(_) | Self::InMemory(_) => "snapshots installed in memory",
+            Self::OldOnDisk(..) | Self::OnDisk(..) => "snapshots installed in a database",
+        };
+        let watch = |state: &mut OldJournal| std::mem::replace(&mut state.is_watched, true);
+        let count = async {
+            self.with_state(watch).await;
+            loop {
+                sleep(Duration::from_millis(100)).await;
+                if !self.with_state(watch).await {
+                    tally.count(event);
+                }
+            }
+        };
+        tokio::join!(count, self.follow_events());
+    }
+
+    async fn follow_events(&self) {
         match self {
-            Self::OldInMemory(replica) => count_gaps(replica, tally).await,
-            Self::InMemory(replica) => count_gaps(replica, tally).await,
-            Self::OldOnDisk(replica, _) => count_restores(replica, Arc::clone(tally)).await,
-            Self::OnDisk(replica, _) => count_restores(replica, Arc::clone(tally)).await,
+            Self::OldInMemory(replica) => check_events(replica, |old| old.0.corruption).await,
+            Self::InMemory(replica) => check_events(replica, |new| new.0.old.corruption).await,
+            Self::OldOnDisk(..) | Self::OnDisk(..) => {}
         }
-        std::future::pending().await
     }
 }
 
-/// The stream of events starts with the state, and repeats it whenever a snapshot has skipped commands.
-async fn count_gaps<A: Application>(replica: &Replica<Simple<A>>, tally: &Tally) {
+async fn check_events<A: Application>(replica: &Replica<Simple<A>>, corruption: fn(&A) -> Corruption) {
     let mut events = replica.events();
-    events.next().await;
     while let Some(event) = events.next().await {
-        if matches!(event, Event::State(..)) {
-            tally.count("snapshots installed in memory");
+        if let Event::State(index, state) = event {
+            assert_ne!(corruption(&state), Corruption::Outvoted, "the state of entry {index} is an event");
         }
     }
-}
-
-async fn count_restores<const VERSION: u32>(replica: &DiskReplica<Database<VERSION>>, tally: Arc<Tally>) {
-    _ = replica.read(Consistency::Serializable, |db| db.tally.set(tally).is_ok()).await;
 }
 
 fn builder(options: Options, extra: ExtraOptions) -> ReplicaBuilder {
