@@ -8,6 +8,7 @@ use kv_service_replica::{
 };
 use tokio::time::sleep;
 
+use crate::Violation;
 use crate::applications::{Command, Database, Journal, OldJournal, Reply, Tables, Tail};
 use crate::corruption::Corruption;
 use crate::encoding::Stored;
@@ -136,34 +137,39 @@ impl Node {
             Self::OldOnDisk(..) | Self::OnDisk(..) => "snapshots installed in a database",
         };
         let watch = |state: &mut OldJournal| std::mem::replace(&mut state.is_watched, true);
-        let count = async {
-            self.with_state(watch).await;
-            loop {
-                sleep(Duration::from_millis(100)).await;
-                if !self.with_state(watch).await {
-                    tally.count(event);
-                }
+        self.with_state(watch).await;
+        loop {
+            sleep(Duration::from_millis(100)).await;
+            if !self.with_state(watch).await {
+                tally.count(event);
             }
-        };
-        tokio::join!(count, self.follow_events());
+        }
     }
 
-    async fn follow_events(&self) {
+    /// Follows the replica's events until it stops.
+    pub(crate) async fn check_events(&self) -> Result<(), Violation> {
         match self {
             Self::OldInMemory(replica) => check_events(replica, |old| old.0.corruption).await,
             Self::InMemory(replica) => check_events(replica, |new| new.0.old.corruption).await,
-            Self::OldOnDisk(..) | Self::OnDisk(..) => {}
+            Self::OldOnDisk(..) | Self::OnDisk(..) => Ok(()),
         }
     }
 }
 
-async fn check_events<A: Application>(replica: &Replica<Simple<A>>, corruption: fn(&A) -> Corruption) {
+async fn check_events<A: Application>(
+    replica: &Replica<Simple<A>>,
+    corruption: fn(&A) -> Corruption,
+) -> Result<(), Violation> {
     let mut events = replica.events();
     while let Some(event) = events.next().await {
-        if let Event::State(index, state) = event {
-            assert_ne!(corruption(&state), Corruption::Outvoted, "the state of entry {index} is an event");
+        if let Event::State(index, state) = event
+            && corruption(&state) == Corruption::Outvoted
+        {
+            let detail = format!("`events` has yielded the outvoted state of entry {index}");
+            return Err(Violation { rule: "WrongStateIsSilent", detail });
         }
     }
+    Ok(())
 }
 
 fn builder(options: Options, extra: ExtraOptions) -> ReplicaBuilder {

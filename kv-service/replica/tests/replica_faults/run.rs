@@ -84,7 +84,7 @@ impl Run<'_> {
         let result = tokio::select! {
             result = self.run_phases() => result,
             () = self.leader_tasks.run(&self.callers) => unreachable!(),
-            _ = join_all(self.cluster.slots.iter().map(|slot| self.count_snapshots(slot))) => unreachable!(),
+            Err(violation) = try_join_all(self.cluster.slots.iter().map(|slot| self.watch(slot))) => Err(violation),
         };
         // A replica that has halted or diverged explains a failure better than the timeout that follows from it.
         let taken = join_all(self.cluster.slots.iter().map(Slot::take)).await;
@@ -249,10 +249,14 @@ impl Run<'_> {
         }
     }
 
-    async fn count_snapshots(&self, slot: &Slot) {
+    /// Counts the replica's snapshots and checks its events, across its restarts. Returns only a violation.
+    async fn watch(&self, slot: &Slot) -> Result<(), Violation> {
+        let watch = async |node: &Node| {
+            tokio::try_join!(node.count_snapshots(&self.cluster.tally).map(Ok), node.check_events())
+        };
         loop {
             slot.wait_until_running().await;
-            slot.call(async |node| node.count_snapshots(&self.cluster.tally).await).await;
+            slot.call(&watch).await.transpose()?;
         }
     }
 }
