@@ -38,21 +38,27 @@ enum FrozenState<A> {
     Failed(String),
 }
 
-/// Writes the state, and returns its `variant_checksum` if the decoded state must have the same.
-fn write<A: Application>(state: &A, version: u32, out: &mut dyn Write) -> io::Result<Option<u64>> {
+/// Writes the state, and returns the version whose format it has.
+fn encode<A: Application>(state: &A, version: u32, out: &mut dyn Write) -> io::Result<u32> {
     match conversions::<A>(version) {
-        // The old type may have different enum variants.
-        Ok(Some(old)) => old.state_codec.write(state, version, out).map(|()| None),
+        Ok(Some(old)) => old.state_codec.write(state, version, out).map(|()| version),
         // `Err` means that this binary does not support the cluster's version, which can happen because every new
         // cluster starts at version 1. Write the current format in that case too.
-        Ok(None) | Err(_) => Native.write(state, A::VERSION, out).map(|()| variant_checksum(state)),
+        Ok(None) | Err(_) => Native.write(state, A::VERSION, out).map(|()| A::VERSION),
     }
 }
 
 /// Returns the bytes of an unchecked snapshot.
 pub(super) fn encoded(state: &impl Application, version: u32) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
-    write(state, version, &mut bytes).ok().map(|_| bytes)
+    encode(state, version, &mut bytes).ok().map(|_| bytes)
+}
+
+/// Writes the state, and returns its `variant_checksum` if the decoded state must have the same. An old version's type may
+/// have different enum variants.
+fn write<A: Application>(state: &A, version: u32, out: &mut dyn Write) -> io::Result<Option<u64>> {
+    let is_native = encode(state, version, out)? == A::VERSION;
+    Ok(if is_native { variant_checksum(state) } else { None })
 }
 
 /// Like [`write`], but fails on evidence that the clone is not independent after all.

@@ -1,9 +1,9 @@
 //! Runs an [`Application`] in simulated clusters under crashes, partitions, disk faults and membership changes.
 //!
 //! The simulation needs no runtime, sockets or files, and each run is reproducible from its seed. It detects
-//! nondeterminism, snapshots that lose state, clones that share it, unreliable digests, panics, and violations of your invariants. [`Simulation::upgrade_from`]
-//! also tests a rolling upgrade from an earlier release of the application. The two releases are called the old and the
-//! new *program*.
+//! nondeterminism, snapshots that lose state, clones that share it, unreliable digests, panics, and violations of your
+//! invariants. [`Simulation::upgrade_from`] also tests a rolling upgrade from an earlier release of the application. The
+//! two releases are called the old and the new *program*.
 //!
 //! ```
 //! # mod kv_service { pub use kv_service_replica as replica; }

@@ -21,8 +21,9 @@ use crate::Application;
 /// continues with new-version commands.
 ///
 /// Until the version is raised, both programs apply every command. Each program then loads the other's snapshot, and
-/// the loaded state must equal its own. Each seed also compares the programs on a log of up to 2,000 old commands. Only generated commands are tested, so the generators should cover every
-/// variant and every branch of `apply`, and use distinct values for different fields.
+/// the loaded state must equal its own. Each seed also compares the programs on a log of up to 2,000 old commands.
+/// Only generated commands are tested, so the generators should cover every variant and every branch of `apply`, and use
+/// distinct values for different fields.
 #[must_use = "call `run`"]
 #[non_exhaustive]
 pub struct Upgrade<Old: Application, A: Application> {
