@@ -113,7 +113,9 @@ impl Service {
         let Some(roles) = self.parts.shared.activity.roles.of(request.context.caller.user) else {
             return Ok(None);
         };
-        self.role_accounts.admit(roles, request.charge(reply.copied_bytes()), Instant::now()).map(Some)
+        let now = Instant::now();
+        let admitted = self.role_accounts.admit(roles, request.charge(reply.copied_bytes()), now);
+        admitted.map(Some).inspect_err(|refusal| self.refusal_log.record(refusal, now))
     }
 
     /// Whether a write's copies count towards a rate. They fill the history like written bytes.

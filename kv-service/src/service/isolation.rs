@@ -4,3 +4,4 @@ pub(super) mod backpressure;
 pub(super) mod budget;
 pub(super) mod fairness;
 pub(super) mod role_limits;
+pub(super) mod role_refusals;

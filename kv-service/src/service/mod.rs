@@ -102,6 +102,7 @@ pub(crate) struct Service {
     unreported_alarms: cluster::alarms::Unreported,
     admissions: Arc<Admissions>,
     role_accounts: Arc<isolation::role_limits::RoleAccounts>,
+    refusal_log: isolation::role_refusals::RefusalLog,
     /// The random number generator for jitter and new member ids.
     rng: Mutex<Rng>,
     lease_ids: LeaseIds,
@@ -199,6 +200,7 @@ impl Service {
             unreported_alarms: cluster::alarms::Unreported::default(),
             admissions: Arc::default(),
             role_accounts: Arc::default(),
+            refusal_log: isolation::role_refusals::RefusalLog::default(),
             logins: Logins::default(),
             was_full: AtomicBool::new(false),
             backup_downloads: Arc::new(Semaphore::new(MAX_BACKUPS_PER_NODE)),

@@ -12,6 +12,7 @@
 //! The rate limit works like a debt. Each write adds the time that its bytes take at the permitted rate, and the debt
 //! shrinks as time passes. A role that owes more than [`BURST`] is refused.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -20,6 +21,8 @@ use kv_client::protocol::Refusal;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::role_refusals::RoleRefusals;
+use crate::service::Service;
 use crate::store::RoleGauge;
 
 /// A role that has been idle may write this much of its rate at once.
@@ -53,6 +56,14 @@ pub(in crate::service) struct Unapplied {
     accounts: Arc<RoleAccounts>,
     roles: Arc<Vec<Arc<RoleGauge>>>,
     growth: u64,
+}
+
+impl Service {
+    /// The writes that this node has refused since it started, by the role whose limit they exceeded. May name roles that
+    /// no longer exist.
+    pub(crate) fn role_refusals(&self) -> BTreeMap<String, RoleRefusals> {
+        self.refusal_log.by_role()
+    }
 }
 
 impl RoleAccounts {
