@@ -106,6 +106,8 @@ def follow_page(workstation, machines):
     ]
     assert steps == [2, 1, 1, 2], f"the page takes more than ten commands: {steps}"
     workstation.follow(INIT)
+    # install.md has the operator install the package first, and apt skips a version that is installed.
+    machines[0].run("sudo dpkg --install kvd_*.deb")
     for machine in machines:
         machine.follow(START)
     machines[0].follow(BACKUP)
