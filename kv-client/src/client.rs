@@ -63,6 +63,8 @@ pub struct Client {
     deadline: Duration,
     /// See [`for_bulk_transfer`](Self::for_bulk_transfer).
     is_bulk: bool,
+    /// See [`paced`](Self::paced).
+    is_paced: bool,
     read_options: ReadOptions,
 }
 
@@ -98,6 +100,7 @@ impl Client {
             revoking: tokio::sync::watch::Sender::new(()),
             deadline,
             is_bulk: false,
+            is_paced: false,
             read_options: ReadOptions::default(),
         })
     }
@@ -114,6 +117,14 @@ impl Client {
     #[must_use]
     pub const fn for_bulk_transfer(mut self) -> Self {
         self.is_bulk = true;
+        self
+    }
+
+    /// Returns this client with writes that wait for the [write rate](crate::command::RoleLimits::write_rate) of the
+    /// user's roles instead of failing. The deadline starts again after each wait. Other clones are not affected.
+    #[must_use]
+    pub const fn paced(mut self) -> Self {
+        self.is_paced = true;
         self
     }
 

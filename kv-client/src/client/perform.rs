@@ -137,6 +137,13 @@ impl Client {
         if self.cluster.should_reauthenticate(&failure.problem, &mut attempts.has_reauthenticated) {
             return Ok(());
         }
+        if self.is_paced
+            && let Problem::Refused(Refusal::RoleTooFast { used, limit, .. }) = failure.problem
+        {
+            self.cluster.record_success(node, false);
+            attempts.wait_for_rate(used, limit).await;
+            return Ok(());
+        }
         if is_final(&failure.problem) {
             if !is_serving && ends_search(&failure.problem) {
                 self.cluster.record_success(node, false);
@@ -328,7 +335,8 @@ pub(super) const fn is_final(problem: &Problem) -> bool {
                 | Refusal::MembersUnchanged(_)
                 | Refusal::LeaderNotMoved(_)
                 | Refusal::NoRoom
- | Refusal::RoleFull { .. } | Refusal::RoleTooFast { .. }
+                | Refusal::RoleFull { .. }
+                | Refusal::RoleTooFast { .. }
                 | Refusal::NotSupportedYet { .. }
                 | Refusal::Compacted { .. }
                 | Refusal::Access(_)

@@ -103,7 +103,7 @@ impl Client {
             let begun = self.sessions.current()?.and_then(Session::try_begin);
             let write = match begun {
                 Some(write) => write,
-                None => Box::pin(self.begin_write(&attempts)).await?,
+                None => Box::pin(self.begin_write(&mut attempts)).await?,
             };
             let body = Body::Write { tag: Some(write.tag()) };
             let response = self.call(&mut attempts, &body, &bytes, decode::outcome).await?;
@@ -125,8 +125,14 @@ impl Client {
     }
 
     /// Waits for a session and a free slot in its window, then starts a write.
-    async fn begin_write(&self, attempts: &Attempts) -> Result<SessionWrite, Error> {
+    async fn begin_write(&self, attempts: &mut Attempts) -> Result<SessionWrite, Error> {
         let session = self.session(attempts).await?;
+        if self.is_paced {
+            // The oldest write in the window may be waiting for the rate. Otherwise, its own deadline ends this wait.
+            let write = session.begin().await;
+            attempts.restart();
+            return Ok(write);
+        }
         timeout_at(attempts.deadline.ends_at, session.begin())
             .await
             .map_err(|_elapsed| self.deadline_error(attempts))

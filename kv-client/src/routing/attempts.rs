@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::search::Round;
 use crate::connection::deadline::Deadline;
@@ -18,6 +18,9 @@ const MIN_BACKOFF: Duration = Duration::from_millis(20);
 
 /// The maximum backoff between two attempts, before jitter.
 const MAX_BACKOFF: Duration = Duration::from_millis(200);
+
+/// The longest wait for a role's write rate between two attempts, so that a raised limit takes effect soon.
+const MAX_RATE_WAIT_SECONDS: u64 = 5;
 
 #[derive(Debug)]
 pub(crate) struct Attempts {
@@ -88,6 +91,20 @@ impl Attempts {
         self.backoff_count += 1;
         let delay = crate::jitter::within(nominal / 2..=nominal);
         sleep_until(self.deadline.ends_at.min(Instant::now() + delay)).await;
+    }
+
+    /// Sleeps while a role that is `owed_bytes` ahead of its `rate` catches up, and restarts the deadline. A role saves
+    /// up one second of its rate, so waiting that long loses no throughput.
+    pub(crate) async fn wait_for_rate(&mut self, owed_bytes: u64, rate: u64) {
+        let nominal = Duration::from_secs((owed_bytes / rate.max(1)).clamp(1, MAX_RATE_WAIT_SECONDS));
+        sleep(crate::jitter::within(nominal / 2..=nominal)).await;
+        self.restart();
+    }
+
+    /// Gives the call its whole timeout again.
+    pub(crate) fn restart(&mut self) {
+        self.deadline = Deadline::after(self.deadline.timeout);
+        self.round = Round::default();
     }
 
     /// Returns the error for a call that reached its deadline. `search_error` explains why no node is available, if known.

@@ -136,6 +136,8 @@ pub(crate) struct Properties<'a> {
     pub(crate) needs_session: bool,
     /// Whether the command uses [`Client::for_bulk_transfer`](kv_client::Client::for_bulk_transfer).
     pub(crate) is_bulk: bool,
+    /// Whether the command slows down to the write rate of the user's roles, instead of failing.
+    pub(crate) is_paced: bool,
     /// Whether the command ignores `--user`, and so asks for no password.
     pub(crate) is_anonymous: bool,
     /// Whether the command prints text even with `--output json`, which then causes a warning.
@@ -160,6 +162,7 @@ impl Command {
             key: None,
             needs_session: false,
             is_bulk: false,
+            is_paced: false,
             is_anonymous: false,
             prints_only_text: false,
             on_signal: OnSignal::Fail,
@@ -173,14 +176,19 @@ impl Command {
             Self::Export(args) => Properties { key: Some(&args.prefix.0), is_bulk: true, ..read },
             Self::Ls(_) | Self::Status | Self::Top(_) => read,
             Self::Put(args) => Properties { key: Some(&args.key.0), ..plain },
-            Self::Del(args) => Properties { key: args.key.as_ref().map(|key| &key.0[..]), ..plain },
+            Self::Del(args) => Properties {
+                key: args.key.as_ref().map(|key| &key.0[..]),
+                is_paced: args.prefix || args.all,
+                ..plain
+            },
             Self::Cas(args) => Properties { key: Some(&args.key.0), ..plain },
             Self::Append(args) => Properties { key: Some(&args.key.0), ..exactly_once },
             Self::Incr(args) => Properties { key: Some(&args.key.0), ..exactly_once },
             Self::Txn(_) => exactly_once,
-            Self::Undo(_) => Properties { is_bulk: true, ..exactly_once },
+            Self::Undo(_) => Properties { is_bulk: true, is_paced: true, ..exactly_once },
             Self::Import(args) => Properties {
                 is_bulk: true,
+                is_paced: true,
                 prints_only_text: true,
                 // After a signal, an import from etcd copies the remaining changes and then finishes.
                 on_signal: if args.etcd.is_enabled() { OnSignal::Delegate } else { OnSignal::Fail },

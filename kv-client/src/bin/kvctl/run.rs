@@ -17,9 +17,10 @@ pub(crate) async fn run(client: &Client, global: &Global, command: Command) -> u
     // Collects the extra clients that `bench` creates, so that their sessions are closed even if a signal
     // interrupts the command.
     let mut extra_clients = Vec::new();
-    let Properties { key, is_bulk, on_signal, .. } = command.properties();
+    let Properties { key, is_bulk, is_paced, on_signal, .. } = command.properties();
     let key = key.map(<[u8]>::to_vec);
-    let client = &if is_bulk { client.clone().for_bulk_transfer() } else { client.clone() };
+    let client = if is_bulk { client.clone().for_bulk_transfer() } else { client.clone() };
+    let client = &if is_paced { client.paced() } else { client };
     let result = until_signal(on_signal, dispatch(client, &mut extra_clients, global, command)).await;
     let code = match result {
         Ok(code) => code,
@@ -89,7 +90,7 @@ async fn dispatch(
         Command::Import(args) => import::import(client, global, args).await?,
         Command::Export(args) => export::export(client, global, args).await?,
         Command::User(command) => access::user(client, global, command).await?,
-        Command::Role(command) => access::role(client, global.output, command).await?,
+        Command::Role(command) => access::role(client, global, command).await?,
         Command::Auth(command) => access::auth(client, command).await?,
         Command::Env => context::print_env(global)?,
         Command::Cert(command) => cert::cert(command)?,

@@ -45,10 +45,10 @@ pub(crate) struct DelArgs {
     pub(crate) key: Option<Key>,
     /// Delete all keys that start with KEY
     #[arg(long, conflicts_with = "if_revision")]
-    prefix: bool,
+    pub(crate) prefix: bool,
     /// Delete every key in the store
     #[arg(long, conflicts_with_all = ["key", "prefix", "if_revision"])]
-    all: bool,
+    pub(crate) all: bool,
     /// Delete the key only if it was last modified at this revision
     #[arg(long, value_name = "REVISION")]
     if_revision: Option<u64>,
