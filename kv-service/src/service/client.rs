@@ -52,6 +52,11 @@ impl Client {
         })
     }
 
+    /// The client's address, as the log shows it.
+    pub(crate) fn address_text(&self) -> String {
+        self.meter.as_ref().map_or_else(|| "peer".to_owned(), |meter| meter.client_text())
+    }
+
     /// See [`Meter::log_denial`].
     pub(crate) fn log_denial(&self, user: UserId, kind: &str, keys: Option<Keys<'_>>) {
         if let Some(meter) = &self.meter {

@@ -2,6 +2,8 @@
 //!
 //! Only the `Snapshot` call can send etcd's format. `GET /snapshot`, which `kvctl` uses, always sends the native format.
 
+mod download_log;
+
 use std::io;
 use std::sync::Arc;
 
@@ -21,6 +23,7 @@ use crate::server::rpc::responses::{Outgoing, ResponseSender, spawn_handler, tex
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
 use crate::service::WithoutLeader;
+use download_log::DownloadLog;
 
 /// Protobuf field number of `SnapshotResponse.blob`.
 const BLOB: u32 = 3;
@@ -31,6 +34,7 @@ struct Download {
     has_etcd_format: bool,
     chunks: mpsc::Receiver<Vec<u8>>,
     writer: JoinHandle<io::Result<()>>,
+    log: DownloadLog,
 }
 
 impl Download {
@@ -71,7 +75,7 @@ impl Download {
             })
         };
         let writer = spawn_blocking(write);
-        Ok(Self { length, has_etcd_format, chunks, writer })
+        Ok(Self { length, has_etcd_format, chunks, writer, log: DownloadLog::start(api, length) })
     }
 
     /// Calls `send` with each chunk and the number of bytes remaining. Pauses while the client is not reading.
@@ -80,10 +84,9 @@ impl Download {
         responses: &ResponseSender,
         send: impl Fn(Vec<u8>, u64),
     ) -> Result<(), Status> {
-        let mut remaining = self.length;
         while let Some(chunk) = self.chunks.recv().await {
             responses.ready_or_stalled(chunk.len()).await?;
-            remaining -= chunk.len() as u64;
+            let remaining = self.log.count(&chunk);
             send(chunk, remaining);
         }
         flatten_join(self.writer.await).map_err(|error| write_error(&error))

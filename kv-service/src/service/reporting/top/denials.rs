@@ -47,7 +47,7 @@ impl Meter {
         );
     }
 
-    pub(super) fn client_text(&self) -> String {
+    pub(in crate::service) fn client_text(&self) -> String {
         self.connection.remote.map_or_else(|| "unix".to_owned(), |remote| remote.to_string())
     }
 }
