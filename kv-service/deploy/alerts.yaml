@@ -120,6 +120,43 @@ groups:
             Delete keys, add disk space or memory, or raise the quota on all nodes. Writes resume automatically once
             there is space.
 
+      # These gauges count roles without naming them, so Prometheus needs no role. Every node reports the same
+      # usage, and max turns that into one alert.
+      - alert: KvdRoleAlmostFull
+        expr: max by (job) (kv_roles_almost_full - kv_roles_full) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Roles that use more than 80% of their byte limit: {{ $value }}."
+          runbook: troubleshooting.md#a-role-is-at-its-limit
+          remedy: >-
+            Find the role with kvctl doctor as root. Have its team delete keys, or raise its limit.
+
+      - alert: KvdRoleFull
+        expr: max by (job) (kv_roles_full) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Roles that cannot create keys because of their byte limit: {{ $value }}."
+          runbook: troubleshooting.md#a-role-is-at-its-limit
+          remedy: >-
+            Find the role with kvctl status as root. Have its team delete keys, or raise its limit.
+
+      # A refusal counts for one minute, so a single burst does not fire this alert.
+      - alert: KvdRoleThrottled
+        expr: max by (job) (kv_roles_throttled) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Roles that keep exceeding their write rate: {{ $value }}."
+          runbook: troubleshooting.md#a-role-is-at-its-limit
+          remedy: >-
+            Find the role with kvctl status as root, and its clients with kvctl top. Slow them down, or raise the
+            limit.
+
       - alert: KvdMemoryTooSmall
         expr: kv_memory_too_small == 1
         for: 1m

@@ -128,6 +128,10 @@ function combine(answer) {
 /** A problem is a state with a title, and with an action for the operator. */
 const state = (level, text, title, action) => ({ level, text, title, action });
 
+/** The leader lists the viewer's roles that are at a limit, although they are no fault of that node. */
+const isAboutRole = ({ code }) => code.startsWith('role_');
+const explain = (problems) => problems.map(({ message, runbook }) => `${message} (see ${runbook})`).join('\n');
+
 function stateOf(node, cluster) {
   const { name, status, member } = node;
   if (!status) return stateOfSilent(node, cluster);
@@ -143,10 +147,8 @@ function stateOf(node, cluster) {
   if (size && free < Math.max(2 * status.store.bytes, Math.min((1 - FULL) * size, MAX_HEADROOM))) {
     return state('warn', 'Disk almost full', `The disk on ${name} is almost full.`, 'Add disk space.');
   }
-  if (status.problems.length) {
-    const action = status.problems.map(({ message, runbook }) => `${message} (see ${runbook})`).join('\n');
-    return state('warn', 'Reports a problem', `${name} reports:`, action);
-  }
+  const problems = status.problems.filter((problem) => !isAboutRole(problem));
+  if (problems.length) return state('warn', 'Reports a problem', `${name} reports:`, explain(problems));
   if (!cluster.leader) return state('idle', 'Waiting for a leader');
   return stateOfSlow(node, cluster) ?? state('ok', 'Up to date');
 }
@@ -202,7 +204,7 @@ function stateOfSlow({ name, status, member, recorder }, { leader }) {
 }
 
 /** Returns a problem of the whole cluster, or undefined if there is none. */
-function problemOf({ answering }) {
+function problemOf({ answering, leader }) {
   const index = differentAt(answering);
   if (index) {
     const title = `Their data differs at log index ${number(index)}.`;
@@ -214,6 +216,8 @@ function problemOf({ answering }) {
     const action = 'Reads and deletes still work. Delete keys, add disk space, or increase `--quota` on all nodes.';
     return state('bad', 'Out of space: writes are being rejected', title, action);
   }
+  const roles = leader?.status.problems.filter(isAboutRole) ?? [];
+  if (roles.length) return state('warn', 'A role is at its limit', 'Writes are being rejected:', explain(roles));
 }
 
 /** Returns an index at which two nodes have different hashes of their data, or undefined. */
@@ -249,7 +253,7 @@ function summarize(cluster) {
   const loss = spare > 1 ? `up to ${spare}${more} voters fail` : `one${more} voter fails`;
   const only = voters.length === 1 && 'It is the only voter.';
   const detail = `${leader.name} is the leader. ${only || `Writes ${spare ? 'continue' : 'stop'} if ${loss}.`}`;
-  if (worst) return summary('bad', worst.text, detail, problems);
+  if (worst) return summary(worst.level, worst.text, detail, problems);
   const count = problems.length;
   if (count) return summary('warn', `The cluster is available, with ${plural(count, 'problem')}`, detail, problems);
   const fine = answering.length === 1 ? `${leader.name} is healthy` : `All ${answering.length} members are healthy`;

@@ -59,6 +59,8 @@ const tables = document.querySelector('#top-tables');
 const note = document.querySelector('#top-note');
 /** The last answer of the node. */
 let latest = null;
+/** The node logs every denial as a security event, so the page asks only once. */
+let isDenied = false;
 
 function add(parent, tag, role, properties = {}) {
   const element = parent.appendChild(Object.assign(document.createElement(tag), properties));
@@ -121,7 +123,8 @@ function describe({ nodes, store }) {
 /** Requests the report. Returns a text for the operator if there is none. */
 async function load() {
   const response = await request('/top', AbortSignal.timeout(POLL_TIMEOUT));
-  if (response.status === 401 || response.status === 403) return 'Viewing prefixes and clients requires the root role.';
+  isDenied = response.status === 403;
+  if (response.status === 401 || isDenied) return 'Viewing prefixes and clients requires the root role.';
   if (response.status === 404) return 'This node runs an older kvd release without client statistics.';
   if (!response.ok) throw new Error(`the node answers with HTTP status ${response.status}`);
   latest = await response.json();
@@ -138,7 +141,7 @@ async function poll() {
     note.textContent = problem ?? describe(latest);
     if (!problem) TABLES.filter(exists).forEach(show);
   }
-  setTimeout(poll, POLL_PAUSE);
+  if (!isDenied) setTimeout(poll, POLL_PAUSE);
 }
 
 tables.hidden = true;

@@ -176,7 +176,7 @@ impl Handler for Service {
         match decode_head(&request.head) {
             Ok(PeerRequest::Status) => {
                 let reply = reply(began + PEER_STATUS_TIMEOUT, false);
-                spawn(async move { reply.send(service.status_response().await) });
+                spawn(async move { reply.send(service.peer_status_response().await) });
             }
             Ok(PeerRequest::Forward(head)) if is_member => {
                 return self.perform_forwarded(head, request.tail, None, began, reply);

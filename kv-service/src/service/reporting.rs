@@ -8,5 +8,7 @@ pub(super) mod guards;
 pub(super) mod lifecycle;
 pub(super) mod metrics;
 pub(super) mod problems;
+mod roles;
+mod rotation;
 pub(super) mod status;
 pub(super) mod top;

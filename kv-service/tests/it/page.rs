@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use kv_client::command::{AccessChange, Secret};
 use tokio::net::TcpListener;
 
 use crate::browser::Browser;
@@ -23,6 +24,29 @@ async fn the_page_shows_nodes_that_fail() {
     page.wait_for_text(&["with 1 problem", &format!("{} is not responding.", names[first])]).await;
     cluster.nodes[second].kill();
     page.wait_for_text(&["Writes have stopped: no quorum", "Start kvd on"]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs chromium"]
+async fn a_teams_page_shows_its_full_role() {
+    let cluster = Cluster::start(1);
+    let root = cluster.client();
+    root.put("pay/large", vec![0; 2000]).await.unwrap();
+    for command in ["role add pay", "role allow pay read-write pay/ --prefix", "role limit pay --bytes 1000"]
+    {
+        cluster.kvctl(&Vec::from_iter(command.split(' '))).await.succeeds();
+    }
+    for name in ["root", "pay"] {
+        let password = Some(Secret("secret".to_owned()));
+        root.change_access(AccessChange::AddUser { name: name.to_owned(), password }).await.unwrap();
+        cluster.kvctl(&["user", "grant", name, name]).await.succeeds();
+    }
+    let Some(mut page) = Browser::open(&cluster, 0).await else { return };
+    page.wait_for_text(&["is the only voter"]).await;
+    root.change_access(AccessChange::Enable).await.unwrap();
+    page.visit(&format!("http://{}/ui", cluster.nodes[0].client), Some("pay:secret")).await;
+    page.wait_for_text(&["A role is at its limit", "the role \"pay\" stores", "requires the root role"])
+        .await;
 }
 
 /// Waits until `kvctl doctor` reports exactly this problem of the node `name`, and the page shows `on_page`.

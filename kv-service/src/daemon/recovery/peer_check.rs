@@ -271,7 +271,9 @@ mod tests {
         status.members = members.iter().map(member).collect();
         status.node_id = OTHER_ID.to_owned();
         let fitness = Fitness { last_term: 2, can_vote: true, is_usable: true, has_diverged: false };
-        let peer = to_peer(&StatusMessage { status, fitness, watched_from: None }).unwrap();
+        let peer =
+            to_peer(&StatusMessage { status, fitness, watched_from: None, throttled_roles: [].into() })
+                .unwrap();
         check_peer(&peer, &report()).map(Alive::from)
     }
 
@@ -287,6 +289,7 @@ mod tests {
         status.cluster_id = Some(ClusterId(7).to_string());
         status.log.last_index = last_index;
         StatusMessage {
+            throttled_roles: [].into(),
             watched_from: None,
             status,
             fitness: Fitness { last_term, can_vote: is_usable, is_usable, has_diverged: false },

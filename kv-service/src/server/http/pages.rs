@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderMap, HeaderValue, LOCATION, WWW_AUTHENTICATE};
+use hyper::header::{
+    ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, LOCATION, WWW_AUTHENTICATE,
+};
 use hyper::{Request, Response, StatusCode};
 use kv_client::command::UserId;
 use serde_json::json;
@@ -69,6 +71,17 @@ pub(super) async fn handle(api: Arc<Api>, request: Request<Incoming>) -> Respons
     }
 }
 
+/// Serves `/metrics` under `--metrics-without-login`. A valid password adds the series of the user's roles.
+pub(super) async fn handle_optional_login(
+    mut api: Arc<Api>,
+    request: Request<Incoming>,
+) -> Response<Outgoing> {
+    if request.headers().contains_key(AUTHORIZATION) {
+        api = Arc::clone(&api).authenticate_basic(request.headers()).await.unwrap_or(api);
+    }
+    handle(api.for_monitoring(), request).await
+}
+
 fn accepts_html(headers: &HeaderMap) -> bool {
     headers
         .get(ACCEPT)
@@ -78,7 +91,7 @@ fn accepts_html(headers: &HeaderMap) -> bool {
 
 async fn metrics(api: &Api, headers: &HeaderMap) -> Response<Outgoing> {
     let is_open_metrics = prefers_open_metrics(headers).unwrap_or(true);
-    let Some(page) = api.service.metrics(ETCD_VERSION, is_open_metrics).await else {
+    let Some(page) = api.service.metrics(api.user, ETCD_VERSION, is_open_metrics).await else {
         return text(StatusCode::SERVICE_UNAVAILABLE, "the node is stopping\n");
     };
     let format = match is_open_metrics {

@@ -87,7 +87,7 @@ fn select_route(api: Arc<Api>, request: Request<Incoming>) -> Route {
         _ if health::is_probe(path) => boxed(health::serve_probe(api, request)),
         _ if api.scope == Scope::Monitoring => boxed(pages::handle(api, request)),
         "/metrics" if api.policy.config.metrics_without_login => {
-            boxed(pages::handle(api.for_monitoring(), request))
+            boxed(pages::handle_optional_login(api, request))
         }
         _ if path == "/v2" || path.starts_with("/v2/") => immediate(v2_unsupported()),
         _ if is_json && !api.policy.config.has_json_gateway => not_found(),
@@ -147,6 +147,26 @@ async fn retry_token(api: Arc<Api>, encoding: Encoding, request: Request<Incomin
     Exchange::new(api, encoding, request).stream(false, watch::refuse_token)
 }
 
+/// Clients treat a denial as final, so a certificate gets one only from a node that has caught up.
+async fn retry_certificate(
+    api: Arc<Api>,
+    encoding: Encoding,
+    request: Request<Incoming>,
+) -> Response<Outgoing> {
+    let path = request.uri().path();
+    let status = match api.confirmed_certificate_user().await {
+        Ok(Some(user)) => {
+            return dispatch(api.for_user(user), encoding, Endpoint::by_path(path), request).run().await;
+        }
+        Ok(None) if !api.service.access().awaits_secret() => {
+            api.client.log_denial(UserId::NONE, "certificate of a deleted user", None);
+            errors::revoked_certificate()
+        }
+        Ok(None) | Err(_) => errors::login_ended(),
+    };
+    reject_login(encoding, path, status)
+}
+
 fn reject_login(encoding: Encoding, path: &str, status: Status) -> Response<Outgoing> {
     match lock::is_lock_or_election_path(path) {
         true => encoding.error_response(&lock::with_etcd_code(status)),
@@ -161,7 +181,8 @@ fn route_rpc(api: Arc<Api>, request: Request<Incoming>) -> Route {
         Some(path) => (Encoding::Json, Endpoint::by_json_path(path)),
         None => (Encoding::Grpc, Endpoint::by_grpc_path(path)),
     };
-    if encoding == Encoding::Json && api.certificate_user().is_some() && api.service.access().is_enabled() {
+    let logs_in_by_name = || api.certificate().is_some_and(|claim| claim.login_id.is_none());
+    if encoding == Encoding::Json && logs_in_by_name() && api.service.access().is_enabled() {
         // Reject the call as etcd does, so that a certificate grants no more access in kvd than in etcd.
         let reason = "the JSON gateway does not accept a CommonName as the user: use a certificate without one, from kvctl cert \
              client NAME --no-common-name\n";
@@ -178,6 +199,9 @@ fn route_rpc(api: Arc<Api>, request: Request<Incoming>) -> Route {
     match authenticated {
         Ok(api) => dispatch(api, encoding, endpoint, request),
         Err(status) if status == errors::invalid_token() => boxed(retry_token(api, encoding, request)),
+        Err(status) if status == errors::revoked_certificate() => {
+            boxed(retry_certificate(api, encoding, request))
+        }
         Err(status) => immediate(reject_login(encoding, path, status)),
     }
 }

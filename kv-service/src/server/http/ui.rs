@@ -45,7 +45,7 @@ const FILES: [(&str, &str, &str); 20] = [
 /// Returns the response to a request for the page, one of its files, or the state of the cluster.
 pub(super) async fn handle(api: &Arc<Api>, path: &str) -> Response<Outgoing> {
     if path == "/ui/cluster" {
-        return match api.service.cluster_json().await {
+        return match api.service.cluster_json(api.user).await {
             Some(cluster) => Encoding::Json.unary_response(cluster.to_string().into()),
             None => text(StatusCode::SERVICE_UNAVAILABLE, "the node is stopping\n"),
         };

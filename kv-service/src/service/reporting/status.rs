@@ -3,12 +3,13 @@
 mod size;
 mod summary;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
+use kv_client::command::UserId;
 use kv_client::protocol::{
     Answer, DiskStatus, Durations, LogStatus, MemberRole, MemberStatus, NodeStatus, Reason, Refusal, Role,
     StateHash, StoreStatus, times,
@@ -39,6 +40,12 @@ pub(crate) struct StatusMessage {
     pub(crate) fitness: Fitness,
     /// The oldest revision that a watch on the node has yet to read.
     pub(crate) watched_from: Option<u64>,
+    /// The roles whose writes the node has recently refused for their rate. [`Service::status_for`] removes them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) throttled_roles: BTreeSet<String>,
+    /// The client certificates that a CA rotation has yet to replace. [`Service::status_for`] removes them too.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) old_certificates: BTreeSet<String>,
 }
 
 /// Whether a node can vote, and whether its data can be trusted.
@@ -63,8 +70,20 @@ pub(in crate::service) fn parse_id(text: &str) -> Option<NodeId> {
 }
 
 impl Service {
-    pub(in crate::service) async fn status_response(&self) -> ServiceResponse {
-        match self.status_message().await {
+    pub(in crate::service) async fn peer_status_response(&self) -> ServiceResponse {
+        self.encode_status(self.status_message().await)
+    }
+
+    pub(in crate::service) async fn status_response(&self, user: UserId) -> ServiceResponse {
+        let message = match self.status_message().await {
+            Some(message) => Some(self.status_for(user, message).await),
+            None => None,
+        };
+        self.encode_status(message)
+    }
+
+    fn encode_status(&self, message: Option<StatusMessage>) -> ServiceResponse {
+        match message {
             Some(message) => {
                 let json = serde_json::to_vec(&message).expect("strings and numbers always serialize");
                 self.response(Ok(Answer::Status), Bytes::from(json))
@@ -73,20 +92,20 @@ impl Service {
         }
     }
 
-    /// Returns the metrics of the node, or `None` if the node has stopped.
-    pub(crate) async fn metrics(&self, etcd_version: &'static str, is_open_metrics: bool) -> Option<String> {
+    /// Returns the metrics that `user` may see, or `None` if the node has stopped.
+    pub(crate) async fn metrics(
+        &self,
+        user: UserId,
+        etcd_version: &'static str,
+        is_open_metrics: bool,
+    ) -> Option<String> {
         let (peers, links) = (self.parts.forwarder.peers.all(), self.parts.forwarder.calls.peers());
         let status = self.status_message().await?.status;
         let problems = status.problems.clone();
         let count =
             |kind: ProblemKind| problems.iter().filter(|problem| problem.code == kind.code()).count() as u64;
-        let access = self.access();
-        let roles = match access.limits().is_empty() {
-            true => Vec::new(),
-            false => self.role_usage(|role| access.limits().contains_key(role)).await,
-        };
         let page = Page {
-            roles,
+            roles: self.role_metrics(user).await,
             etcd_version,
             connected: peers.iter().map(|(id, _)| *id).filter(|id| links.is_connected(*id)).collect(),
             activity: Arc::clone(&self.parts.shared.activity),
@@ -120,8 +139,8 @@ impl Service {
 
     /// Returns each member's status in member order, with `None` for members that do not respond in time. Returns `None`
     /// if this node has stopped.
-    async fn member_statuses(self: &Arc<Self>) -> Option<Vec<Option<NodeStatus>>> {
-        let local_status = self.status_message().await?.status;
+    async fn member_statuses(self: &Arc<Self>, user: UserId) -> Option<Vec<Option<NodeStatus>>> {
+        let local_status = self.status_for(user, self.status_message().await?).await.status;
         let mut queries = JoinSet::new();
         let mut statuses = vec![None; local_status.members.len()];
         for (index, member) in local_status.members.iter().enumerate() {
@@ -130,14 +149,14 @@ impl Service {
             } else {
                 let (service, member) = (Arc::clone(self), member.clone());
                 queries.spawn(async move {
-                    let id = parse_id(&member.node_id)?;
-                    Some((index, service.query_member(id).await.map(|message| message.status)))
+                    let message = service.query_member(parse_id(&member.node_id)?).await?;
+                    Some((index, service.status_for(user, message).await.status))
                 });
             }
         }
         while let Some(joined) = queries.join_next().await {
             if let Ok(Some((index, status))) = joined {
-                statuses[index] = status;
+                statuses[index] = Some(status);
             }
         }
         // If this node is not a member, its status comes last in the list.
@@ -148,8 +167,8 @@ impl Service {
     }
 
     /// Returns the status of all members as JSON for the `/ui` page.
-    pub(crate) async fn cluster_json(self: &Arc<Self>) -> Option<Value> {
-        let statuses = self.member_statuses().await?;
+    pub(crate) async fn cluster_json(self: &Arc<Self>, user: UserId) -> Option<Value> {
+        let statuses = self.member_statuses(user).await?;
         let id = self.parts.local.node_id.to_string();
         let local_status = statuses.iter().flatten().find(|status| status.node_id == id)?.clone();
         let name_and_address = |index: usize| {
@@ -194,7 +213,7 @@ impl Service {
             plaintext_urls: self.plaintext_urls(),
             ..self.node_status(&status, &observation)
         };
-        Some(StatusMessage { status, fitness, watched_from })
+        Some(StatusMessage { status, fitness, watched_from, throttled_roles: self.throttled_roles(), old_certificates: self.old_certificates() })
     }
 
     fn plaintext_urls(&self) -> Vec<String> {

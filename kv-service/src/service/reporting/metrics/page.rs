@@ -22,6 +22,7 @@ use crate::backup::continuous::Report;
 use crate::config::logging::log_queue;
 use crate::memory::Memory;
 use crate::service::Budget;
+use crate::service::reporting::roles::RoleMetrics;
 use crate::store::Activity;
 
 /// The data from which the `/metrics` page is created.
@@ -40,8 +41,7 @@ pub(crate) struct Page {
     pub(crate) grpc_calls: Arc<GrpcCalls>,
     /// The store size, as counted against the quota.
     pub(crate) used_bytes: u64,
-    /// The roles that have a limit.
-    pub(crate) roles: Vec<RoleUsage>,
+    pub(crate) roles: RoleMetrics,
     pub(crate) budget: Arc<Budget>,
     pub(crate) memory: Arc<Memory>,
     pub(crate) log: Arc<LogStats>,
@@ -250,11 +250,16 @@ impl Page {
     }
 
     fn role_limits(&self, to: &mut Writer<'_>) -> fmt::Result {
+        let roles = &self.roles;
+        to.gauge("kv_roles_almost_full", "Roles above 80% of their byte limit", roles.almost_full)?;
+        to.gauge("kv_roles_full", "Roles at their byte limit", roles.full)?;
+        let help = "Roles whose write rate this node enforced in the last minute";
+        to.gauge("kv_roles_throttled", help, roles.throttled)?;
         let values =
-            |value: fn(&RoleUsage) -> u64| self.roles.iter().map(move |usage| (&usage.role, value(usage)));
+            |value: fn(&RoleUsage) -> u64| roles.visible.iter().map(move |usage| (&usage.role, value(usage)));
         to.gauges(
             ("kv_role_bytes", "role"),
-            "Quota used by each role with limits",
+            "Quota used by each role with limits, shown only to its users and root",
             values(|usage| usage.bytes),
         )?;
         let limits = values(|usage| usage.limits.bytes).filter(|(_, limit)| *limit > 0);
