@@ -2,6 +2,7 @@
 
 mod checklist;
 mod report;
+mod rights;
 #[cfg(test)]
 mod tests;
 mod usage;
@@ -98,7 +99,9 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     let before = fetch_statuses(client, global).await;
     check_auth(&before)?;
     let slow_login = diagnosis::slow_login(&before);
-    let mut is_denied = send_test_writes(client, Duration::from_secs(args.seconds)).await;
+    let access = rights::fetch(client, &before).await;
+    let lacks_root = access.as_ref().is_some_and(rights::lacks_root);
+    let mut is_denied = measure(client, Duration::from_secs(args.seconds), lacks_root).await;
     let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
     let requested_at = now();
     let after = fetch_statuses_directly(client, global).await;
@@ -108,11 +111,7 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     let mut findings = check_reachability(&after, &global.endpoints);
     let mut preface = Vec::new();
     if let Some(problem) = diagnosis::reachability_note(&after) {
-        let is_direct =
-            |node: &StatusResult| node.status.is_ok() && node.reachability == Reachability::Direct;
-        // It is normal to reach only the configured endpoints, for example through a port-forward. But if any other
-        // member is directly reachable, all members should be.
-        if after.iter().any(|node| is_direct(node) && !global.endpoints.contains(&node.address)) {
+        if reaches_other_member(&after, &global.endpoints) {
             let remedy = "Check the advertised client addresses, and the firewall.";
             findings.push(Finding::new(None, problem, remedy));
         } else {
@@ -124,7 +123,7 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
         .find(|node| node.status.is_ok() && node.reachability != Reachability::Withheld)
         .map(|node| node.address.clone());
     let reported = reported_problems(&after);
-    let notes = checklist::notes(client, global, &after).await;
+    let notes = checklist::notes(access.as_ref(), global, &after);
     let nodes = pair_samples(before, after, &local_clock_ms);
     if !has_leader {
         let problem = if live_endpoint.is_some() { "The cluster has no leader" } else { "No node answers" };
@@ -137,7 +136,7 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     }
     findings.extend(reported);
     findings.extend(check_nodes(&nodes));
-    match check_passwords(global, live_endpoint).await {
+    match check_passwords(global, live_endpoint.filter(|_| !lacks_root)).await {
         Ok(finding) => findings.extend(finding),
         Err(error) => is_denied |= exit::is_denied(&error),
     }
@@ -152,6 +151,7 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     let conclusion = match slow_login {
         _ if healthy => Some(format!("No problem found on {} nodes.", nodes.len())),
         _ if !has_leader => None,
+        _ if lacks_root => Some(rights::NOT_CHECKED.to_owned()),
         _ if is_denied => Some(DENIED.to_owned()),
         Some(cause) => Some(format!("The measurement is incomplete: {cause}")),
         None => findings.is_empty().then(|| LEADER_WAS_SILENT.to_owned()),
@@ -170,22 +170,17 @@ const DENIED: &str =
 const LEADER_WAS_SILENT: &str =
     "The measurement is incomplete: the leader did not respond at its start. Run it again.";
 
-/// Returns whether the writes are denied. Other errors are ignored, because the node statuses show why writes fail.
-async fn send_test_writes(client: &Client, duration: Duration) -> bool {
+/// Sends test writes for `duration`, and returns whether they are denied. Each further attempt would then only add a line
+/// to the security log. Other errors are ignored, because the node statuses show why writes fail.
+async fn measure(client: &Client, duration: Duration, mut is_denied: bool) -> bool {
     let until = Instant::now() + duration;
-    while Instant::now() < until {
-        if client
-            .delete_if(PROBE_KEY, Expect::Absent)
-            .await
-            .is_err_and(|error| exit::is_denied(&error.into()))
-        {
-            // Each further attempt would only add a line to the security log.
-            sleep_until(until).await;
-            return true;
-        }
+    while !is_denied && Instant::now() < until {
+        let written = client.delete_if(PROBE_KEY, Expect::Absent).await;
+        is_denied = written.is_err_and(|error| exit::is_denied(&error.into()));
         sleep(PROBE_INTERVAL).await;
     }
-    false
+    sleep_until(until).await;
+    is_denied
 }
 
 const NOT_READY_REMEDY: &str = "Look up this message in troubleshooting.md.";
@@ -211,12 +206,20 @@ fn reported_problems(statuses: &[StatusResult]) -> Vec<Finding> {
         let Some(status) = node.status.as_ref().ok().filter(|status| seen.insert(&status.node_id)) else {
             continue;
         };
-        for problem in &status.problems {
+        // `usage::findings` reports a full role, also on nodes of a release that does not.
+        for problem in status.problems.iter().filter(|problem| problem.code != "role_full") {
             let remedy = format!("Follow the runbook at {}", printable(&problem.runbook));
             findings.push(Finding::new(Some(&status.name), problem.to_string(), &remedy));
         }
     }
     findings
+}
+
+/// It is normal to reach only the configured endpoints, for example through a port-forward. But if any other member is
+/// directly reachable, all members should be.
+fn reaches_other_member(statuses: &[StatusResult], endpoints: &[String]) -> bool {
+    let is_direct = |node: &StatusResult| node.status.is_ok() && node.reachability == Reachability::Direct;
+    statuses.iter().any(|node| is_direct(node) && !endpoints.contains(&node.address))
 }
 
 fn check_reachability(statuses: &[StatusResult], endpoints: &[String]) -> Vec<Finding> {

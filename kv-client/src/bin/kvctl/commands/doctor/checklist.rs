@@ -3,20 +3,19 @@
 
 use std::collections::BTreeSet;
 
-use kv_client::Client;
+use kv_client::command::AccessList;
 use raft_net::connector::UNIX_PREFIX;
 
-use crate::diagnosis::{Reachability, StatusResult, find_leader};
+use crate::diagnosis::{Reachability, StatusResult};
 use crate::options::Global;
 
-pub(super) async fn notes(client: &Client, global: &Global, nodes: &[StatusResult]) -> Vec<String> {
+pub(super) fn notes(access: Option<&AccessList>, global: &Global, nodes: &[StatusResult]) -> Vec<String> {
     let mut notes = Vec::new();
     let urls = Vec::from_iter(plaintext_urls(global, nodes));
     if !urls.is_empty() {
         notes.push(format!("TLS is off at {}. See security.md#enable-mutual-tls", urls.join(", ")));
     }
-    // Without a leader, this request would only time out.
-    if find_leader(nodes).is_some() && client.access().await.is_ok_and(|access| !access.enabled) {
+    if access.is_some_and(|access| !access.enabled) {
         notes.push(
             "authentication is off, so every client has full access. See security.md#authentication-and-rbac"
                 .to_owned(),
