@@ -97,6 +97,29 @@ impl Service {
         self.read_leases(client, |store| store.stats().leases, list).await
     }
 
+    /// Responds with the granters that `user` may know. Every member has them, so the request is never forwarded to a
+    /// leader whose release may not know it.
+    pub(in crate::service) fn show_lease_owners(
+        self: &Arc<Self>,
+        leases: Vec<u64>,
+        user: UserId,
+        reply: Reply,
+    ) {
+        let service = Arc::clone(self);
+        self.workers().spawn(async move {
+            let find = async {
+                service.catch_up().await?;
+                let _permit = service.permit(reply.client(), Work::Read).await;
+                let store = service.clone_store().await?;
+                let owners = store.lease_owners(user, &leases).map_err(Refusal::Access)?;
+                Ok(service.response(Ok(Answer::Access), encode_head(&owners).into()))
+            };
+            reply
+                .send_when_ready(async { find.await.unwrap_or_else(|refusal| service.refused(refusal)) })
+                .await;
+        });
+    }
+
     /// Calls `read` with the leader's store and the cluster time in microseconds. `size` returns the number of keys or
     /// leases that `read` can visit. If that number exceeds [`MAX_INLINE_LEASE_ITEMS`], `read` waits for a
     /// `Work::LongRead` permit and runs on another thread.

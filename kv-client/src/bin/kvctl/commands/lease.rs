@@ -48,7 +48,7 @@ pub(crate) enum LeaseCommand {
         #[arg(value_parser = parse_lease_id)]
         lease: u64,
     },
-    /// List all leases with their remaining TTLs
+    /// List all leases with their remaining TTLs, and the users who granted them
     List,
 }
 
@@ -112,18 +112,33 @@ async fn keep_alive(client: &Client, lease: u64) -> Result<()> {
 
 async fn list(client: &Client, format: Format, out: &mut impl Write) -> Result<()> {
     let leases = client.leases().await?;
+    let owners = client.lease_owners(&Vec::from_iter(leases.iter().map(|lease| lease.lease))).await?;
     if format == Format::Json {
         for lease in &leases {
             let id = format!("{:x}", lease.lease);
-            let line =
+            let mut line =
                 json!({ "lease": id, "ttl_ms": lease.ttl_ms, "left_ms": lease.left_ms, "keys": lease.keys });
+            if let Some(owner) = owners.get(&lease.lease) {
+                line["owner"] = json!(owner);
+            }
             output::json(out, &line)?;
         }
         return Ok(());
     }
     let seconds = |millis: u64| format!("{:.1} s", Duration::from_millis(millis).as_secs_f64());
     let row = |lease: &kv_client::protocol::LeaseStatus| {
-        [format!("{:x}", lease.lease), seconds(lease.ttl_ms), seconds(lease.left_ms), lease.keys.to_string()]
+        let owner = match owners.get(&lease.lease) {
+            Some(Some(name)) => name.clone(),
+            Some(None) => "(deleted user)".to_owned(),
+            None => "-".to_owned(),
+        };
+        [
+            format!("{:x}", lease.lease),
+            seconds(lease.ttl_ms),
+            seconds(lease.left_ms),
+            lease.keys.to_string(),
+            owner,
+        ]
     };
-    Ok(writeln!(out, "{}", format::table(["LEASE", "TTL", "LEFT", "KEYS"], leases.iter().map(row)))?)
+    Ok(writeln!(out, "{}", format::table(["LEASE", "TTL", "LEFT", "KEYS", "OWNER"], leases.iter().map(row)))?)
 }

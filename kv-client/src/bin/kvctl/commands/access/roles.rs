@@ -5,10 +5,12 @@ use std::io::{self, Write};
 use anyhow::Result;
 use indicatif::HumanBytes;
 use kv_client::Client;
-use kv_client::command::{AccessList, Permission, RoleLimits, RoleUsage, prefix_end};
+use kv_client::command::{AccessChange, AccessList, Permission, RoleLimits, RoleUsage, prefix_end};
 use serde_json::json;
 
+use crate::diagnosis::{fetch_statuses, find_leader};
 use crate::format::{self, Format};
+use crate::options::Global;
 use crate::output;
 
 const MAX_HINTED_PERMISSIONS: usize = 5;
@@ -49,6 +51,28 @@ pub(super) async fn list(client: &Client, output: Option<Format>) -> Result<()> 
     Ok(())
 }
 
+/// Sets a role's limits. A byte limit above the quota is valid, because the quota may grow, but protects nobody yet.
+pub(super) async fn limit(
+    client: &Client,
+    global: &Global,
+    role: String,
+    bytes: Option<u64>,
+    write_rate: Option<u64>,
+) -> Result<()> {
+    client.change_access(AccessChange::Limit { role, bytes, write_rate }).await?;
+    let Some(bytes @ 1..) = bytes else { return Ok(()) };
+    let statuses = fetch_statuses(client, global).await;
+    let quota = find_leader(&statuses).map_or(0, |leader| leader.store.quota);
+    if quota > 0 && bytes > quota {
+        say!(
+            "warning: the limit of {} is above the cluster's quota of {}, so this role can still fill the store",
+            HumanBytes(bytes),
+            HumanBytes(quota)
+        );
+    }
+    Ok(())
+}
+
 pub(crate) fn usage_table(roles: &[RoleUsage]) -> String {
     let limit =
         |bytes, unit| if bytes == 0 { "none".to_owned() } else { format!("{}{unit}", HumanBytes(bytes)) };
@@ -85,7 +109,7 @@ pub(crate) async fn explain_denial(
     (error.context(format!("permission denied for the user {user:?}{key}")), hint)
 }
 
-const fn format_rights(permission: &Permission) -> &'static str {
+pub(super) const fn format_rights(permission: &Permission) -> &'static str {
     match (permission.read, permission.write) {
         (true, true) => "read, write",
         (false, true) => "write",
@@ -94,7 +118,7 @@ const fn format_rights(permission: &Permission) -> &'static str {
 }
 
 /// Formats a permission's key range as the user would type it for `role allow`.
-fn format_key_range(Permission { start, end, .. }: &Permission) -> String {
+pub(super) fn format_key_range(Permission { start, end, .. }: &Permission) -> String {
     let first = format::cell(start);
     match end.strip_suffix(&[0]) {
         _ if start.is_empty() && end.is_empty() => "--all".to_owned(),
