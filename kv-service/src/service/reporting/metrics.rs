@@ -17,7 +17,7 @@ use raft_core::node::NodeHandle;
 use tokio::time::Instant;
 
 pub(crate) use grpc::{GrpcCall, GrpcCalls};
-pub(crate) use page::Page;
+pub(crate) use page::{Page, RoleMetrics};
 pub(crate) use process::Usage;
 
 use crate::service::Service;
@@ -53,6 +53,7 @@ impl Kind {
             Body::Watch(_) => Self::Watch,
             Body::Leases { .. }
             | Body::Lease { .. }
+            | Body::LeaseOwners { .. }
             | Body::Status
             | Body::Members
             | Body::ChangeMembers { .. }
@@ -60,6 +61,8 @@ impl Kind {
             | Body::ChangeAccess(_)
             | Body::ChangePassword { .. }
             | Body::RoleUsage
+            | Body::Certificates
+            | Body::SignCertificate { .. }
             | Body::Access => Self::Admin,
         }
     }

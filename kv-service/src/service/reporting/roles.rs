@@ -11,6 +11,7 @@ use std::time::Duration;
 use kv_client::command::{RoleUsage, UserId};
 use kv_client::protocol::{NodeProblem, NodeStatus, Role, Severity};
 
+use super::metrics::RoleMetrics;
 use super::status::StatusMessage;
 use crate::service::Service;
 use crate::store::Access;
@@ -19,16 +20,6 @@ use crate::store::Access;
 const THROTTLED_TIME: Duration = Duration::from_secs(60);
 
 const RUNBOOK: &str = "troubleshooting.md#a-role-is-at-its-limit";
-
-/// What `/metrics` shows about the roles with limits.
-#[derive(Debug)]
-pub(crate) struct RoleMetrics {
-    /// Only the roles that the caller may see, whereas the counts cover all roles.
-    pub(super) visible: Vec<RoleUsage>,
-    pub(super) almost_full: u64,
-    pub(super) full: u64,
-    pub(super) throttled: u64,
-}
 
 impl Service {
     pub(super) async fn role_metrics(&self, user: UserId) -> RoleMetrics {
@@ -60,7 +51,11 @@ impl Service {
     /// status lists the roles, and each appears once in the cluster.
     pub(super) async fn status_for(&self, user: UserId, mut message: StatusMessage) -> StatusMessage {
         let throttled = std::mem::take(&mut message.throttled_roles);
-        self.warn_of_old_certificates(user, std::mem::take(&mut message.old_certificates), &mut message.status);
+        self.warn_of_old_certificates(
+            user,
+            std::mem::take(&mut message.old_certificates),
+            &mut message.status,
+        );
         let access = self.access();
         if message.status.role != Role::Leader || !access.is_enabled() {
             return message;

@@ -22,7 +22,6 @@ use crate::backup::continuous::Report;
 use crate::config::logging::log_queue;
 use crate::memory::Memory;
 use crate::service::Budget;
-use crate::service::reporting::roles::RoleMetrics;
 use crate::store::Activity;
 
 /// The data from which the `/metrics` page is created.
@@ -64,6 +63,16 @@ pub(crate) struct Page {
     pub(crate) is_stalled: bool,
     /// The continuous backup's status, if a backup target is configured.
     pub(crate) backup: Option<Report>,
+}
+
+/// What `/metrics` shows about the roles with limits.
+#[derive(Debug)]
+pub(crate) struct RoleMetrics {
+    /// Only the roles that the caller may see, whereas the counts cover all roles.
+    pub(crate) visible: Vec<RoleUsage>,
+    pub(crate) almost_full: u64,
+    pub(crate) full: u64,
+    pub(crate) throttled: u64,
 }
 
 impl Page {
