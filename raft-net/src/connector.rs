@@ -112,6 +112,7 @@ struct AccessState {
     is_granted: AtomicBool,
     is_encrypted: AtomicBool,
     common_name: OnceLock<Option<String>>,
+    uris: OnceLock<Vec<String>>,
     /// The listener's log of rejected certificates, and the remote address to report in it.
     #[cfg(feature = "tls")]
     refusal_log: Option<(Arc<RefusalLog>, String)>,
@@ -157,6 +158,12 @@ impl Access {
     pub fn common_name(&self) -> Option<&str> {
         self.0.as_ref()?.common_name.get()?.as_deref()
     }
+
+    /// The URIs among the alternative names in the verified certificate of the remote end.
+    #[must_use]
+    pub fn uris(&self) -> &[String] {
+        self.0.as_ref().and_then(|state| state.uris.get()).map_or(&[], Vec::as_slice)
+    }
 }
 
 #[cfg(feature = "tls")]
@@ -193,8 +200,15 @@ impl Access {
         self.grant();
     }
 
-    pub(crate) fn grant_with_certificate(&self, common_name: Option<String>, record: Option<Arc<()>>) {
+    pub(crate) fn grant_with_certificate(
+        &self,
+        common_name: Option<String>,
+        uris: Vec<String>,
+        record: Option<Arc<()>>,
+    ) {
         if let Some(state) = &self.0 {
+            // A URI can restrict what the name stands for, so the name must never be visible without it.
+            state.uris.get_or_init(|| uris);
             state.common_name.get_or_init(|| common_name);
             state.certificate_record.get_or_init(|| record);
         }

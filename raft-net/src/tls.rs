@@ -50,6 +50,7 @@ use async_trait::async_trait;
 use rustls::pki_types::ServerName;
 use tokio_rustls::TlsConnector as Handshake;
 
+pub use client_certs::ClientCertificate;
 pub use expiries::Expiry;
 pub use files::{Tls, TlsError, TlsFiles};
 pub use options::{Identity, Servers, TlsOptions, TlsVersion};

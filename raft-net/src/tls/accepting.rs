@@ -54,7 +54,7 @@ impl Handshaker {
         checked.map_err(|error| refuse(&access, &verifier, error))?;
         if let Some(certificate) = chain.first() {
             let record = (callers != Callers::Nodes).then(|| tls.client_certs.record(certificate));
-            access.grant_with_certificate(certificate.common_name(), record);
+            access.grant_with_certificate(certificate.common_name(), certificate.uris(), record);
         }
         Ok(Box::new(stream))
     }

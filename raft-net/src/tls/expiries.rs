@@ -25,6 +25,8 @@ pub struct Expiry {
     pub issuer: String,
     /// The host names and IP addresses for which the certificate is valid.
     pub hosts: Vec<String>,
+    /// The URIs among the certificate's alternative names.
+    pub uris: Vec<String>,
 }
 
 impl Tls {
@@ -88,6 +90,7 @@ fn add(expiries: &mut Vec<Expiry>, path: &Path, certificate: &Certificate) {
         public_key: certificate.public_key.to_vec(),
         issuer: certificate.issuer(),
         hosts: certificate.hosts(),
+        uris: certificate.uris(),
     };
     if !expiries.contains(&expiry) {
         expiries.push(expiry);

@@ -220,6 +220,14 @@ impl Certificate {
         })
     }
 
+    pub(super) fn uris(&self) -> Vec<String> {
+        let uris = self.names.iter().filter_map(|name| match name {
+            GeneralName::UniformResourceIdentifier(uri) => Some(uri.to_string()),
+            _ => None,
+        });
+        uris.collect()
+    }
+
     /// Whether the certificate has an alternative name of the same kind as `other`.
     #[cfg(feature = "tls-fallback")]
     pub(super) fn has_name_of_same_kind(&self, other: &GeneralName) -> bool {
