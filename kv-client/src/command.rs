@@ -65,8 +65,8 @@ mod transaction;
 use std::ops::RangeInclusive;
 
 pub use access::{
-    AccessChange, AccessError, AccessList, MAX_NAME_BYTES, MAX_PASSWORD_BYTES, PasswordHash, Permission,
-    ROOT, RoleLimits, RoleUsage, Secret, UserId,
+    AccessChange, AccessError, AccessList, CertificateLogin, MAX_NAME_BYTES, MAX_PASSWORD_BYTES,
+    PasswordHash, Permission, ROOT, RoleLimits, RoleUsage, Secret, UserId,
 };
 pub use change::{ChangeRecord, ChangeRecords};
 pub use envelope::{ENVELOPE_BYTES, Envelope, SessionTag};

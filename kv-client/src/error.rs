@@ -7,7 +7,7 @@ use std::time::Duration;
 use raft_net::frame::{FrameError, TooLong};
 use raft_net::preamble::PreambleError;
 
-use crate::command::{CommandError, Outcome, PageError, ResultsError};
+use crate::command::{AccessError, CommandError, Outcome, PageError, ResultsError};
 use crate::protocol::{HeadError, HelloRefusal, Reason, Refusal};
 
 /// The reason why a call failed. The caller must handle each variant differently.
@@ -41,6 +41,18 @@ pub enum Error {
 }
 
 impl Error {
+    /// For `kvctl` and `kvd`: whether a node has rejected the client's credentials.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_wrong_password(&self) -> bool {
+        let Self::NotApplied(Cause::Refused(refused)) = self else { return false };
+        matches!(
+            refused.problem,
+            Problem::HelloRefused(HelloRefusal::Credentials { .. })
+                | Problem::Refused(Refusal::Access(AccessError::WrongPassword))
+        )
+    }
+
     /// Whether the same call may succeed if the caller repeats it later. A retryable call was not
     /// applied.
     #[must_use]

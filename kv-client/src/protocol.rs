@@ -1,6 +1,7 @@
 //! The client protocol: the messages between a client and a node. Each message is sent in one frame. The
 //! *head* of the frame is the encoded message. The *tail* is a raw payload, such as a command or a value.
 
+mod certificates;
 mod durations;
 mod hello;
 mod lease;
@@ -19,6 +20,7 @@ use raft_net::preamble::{PREAMBLE_BYTES, Preamble};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+pub use certificates::{Certificates, SignedCertificate};
 pub use durations::Durations;
 pub use hello::{ClientHello, Credentials, HelloRefusal, ProtocolRange, ServerHello, Welcome};
 pub use lease::LeaseStatus;

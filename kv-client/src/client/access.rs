@@ -1,11 +1,17 @@
 //! Methods that manage users and roles.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 
 use super::{Client, decode};
 use crate::command::{AccessChange, AccessError, AccessList, RoleUsage, Secret};
 use crate::error::{Cause, Error, Problem};
-use crate::protocol::{BadRequest, Body, Refusal};
+use crate::protocol::{BadRequest, Body, Certificates, Refusal, SignedCertificate};
+
+/// The ids travel in the head of a frame, which holds 64 KiB. Each takes up to 10 bytes.
+const LEASES_PER_REQUEST: usize = 5000;
 
 impl Client {
     /// Changes the users or roles, or turns authentication on or off. While authentication is on, the client must be
@@ -46,14 +52,51 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn role_usage(&self) -> Result<Vec<RoleUsage>, Error> {
-        match self.call(&mut self.attempts(), &Body::RoleUsage, &Bytes::new(), decode::access).await {
+        self.read_if_supported(&Body::RoleUsage).await
+    }
+
+    /// Returns the name of the user who granted each of these leases, or `None` if that user has been deleted. A user
+    /// without the role `root` gets only its own leases. The map omits leases that were granted without a login, and is
+    /// empty if the node runs a release that does not tell.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn lease_owners(&self, leases: &[u64]) -> Result<BTreeMap<u64, Option<String>>, Error> {
+        let mut owners = BTreeMap::new();
+        for chunk in leases.chunks(LEASES_PER_REQUEST) {
+            let body = Body::LeaseOwners { leases: chunk.to_vec() };
+            owners.append(&mut self.read_if_supported(&body).await?);
+        }
+        Ok(owners)
+    }
+
+    /// For `kvctl` and `kvd`. Returns `None` if the node runs a release that issues no certificates.
+    #[doc(hidden)]
+    pub async fn certificates(&self) -> Result<Option<Certificates>, Error> {
+        self.read_if_supported(&Body::Certificates).await
+    }
+
+    /// For `kvctl`. See [`Body::SignCertificate`].
+    #[doc(hidden)]
+    pub async fn sign_certificate(
+        &self,
+        user: String,
+        public_key: Vec<u8>,
+    ) -> Result<Result<SignedCertificate, String>, Error> {
+        let body = Body::SignCertificate { user, public_key };
+        Ok(self.call(&mut self.attempts(), &body, &Bytes::new(), decode::access).await?.value)
+    }
+
+    /// Returns an empty value if the node's release does not know the request.
+    async fn read_if_supported<T: DeserializeOwned + Default>(&self, body: &Body) -> Result<T, Error> {
+        match self.call(&mut self.attempts(), body, &Bytes::new(), decode::access).await {
             Err(Error::NotApplied(Cause::Refused(refused)))
                 if matches!(
                     refused.problem,
                     Problem::Refused(Refusal::BadRequest(BadRequest::Undecodable { .. }))
                 ) =>
             {
-                Ok(Vec::new())
+                Ok(T::default())
             }
             response => Ok(response?.value),
         }

@@ -100,7 +100,7 @@ impl Permission {
 pub struct RoleLimits {
     /// The most that [`RoleUsage::bytes`] may be.
     pub bytes: u64,
-    /// The most bytes per second that the role's users may add to the log.
+    /// The most bytes per second that the role's users may add to the log, and to the history.
     pub write_rate: u64,
 }
 
@@ -116,6 +116,24 @@ pub struct RoleUsage {
     pub leases: u64,
     /// The limits of the role.
     pub limits: RoleLimits,
+}
+
+/// What the cluster knows about the certificates that it has issued to a user.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct CertificateLogin {
+    /// A random number that each of these certificates contains. A later user with the same name has another.
+    pub id: u128,
+    /// The name of the CA that signed the newest one.
+    pub authority: String,
+}
+
+impl CertificateLogin {
+    /// Creates the record.
+    #[must_use]
+    pub const fn new(id: u128, authority: String) -> Self {
+        Self { id, authority }
+    }
 }
 
 /// A change to users, roles or the authentication setting. `P` is the password type: clients send a [`Secret`], and the
@@ -197,13 +215,24 @@ pub enum AccessChange<P = Secret> {
         /// See [`RoleLimits::write_rate`].
         write_rate: Option<u64>,
     },
+    /// Records that a user logs in with certificates. A user that already does keeps its id. Needs cluster version 8.
+    Certify {
+        /// The name of the user.
+        name: String,
+        /// What to record.
+        login: CertificateLogin,
+    },
 }
 
 impl<P> AccessChange<P> {
     /// The lowest cluster version that allows the change.
     #[must_use]
     pub const fn needed_version(&self) -> u32 {
-        if matches!(self, Self::Limit { .. }) { 7 } else { 1 }
+        match self {
+            Self::Certify { .. } => 8,
+            Self::Limit { .. } => 7,
+            _ => 1,
+        }
     }
 
     /// Converts the password of the change, if there is one.
@@ -223,6 +252,7 @@ impl<P> AccessChange<P> {
             Self::Permit { role, permission } => AccessChange::Permit { role, permission },
             Self::Forbid { role, start, end } => AccessChange::Forbid { role, start, end },
             Self::Limit { role, bytes, write_rate } => AccessChange::Limit { role, bytes, write_rate },
+            Self::Certify { name, login } => AccessChange::Certify { name, login },
         }
     }
 }
@@ -257,6 +287,9 @@ impl<P> fmt::Display for AccessChange<P> {
                 bytes.iter().try_for_each(|bytes| write!(f, " --bytes {bytes}"))?;
                 write_rate.iter().try_for_each(|rate| write!(f, " --write-rate {rate}"))
             }
+            Self::Certify { name, login } => {
+                write!(f, "user add {name:?} --cert, from {:?}", login.authority)
+            }
         }
     }
 }
@@ -278,6 +311,7 @@ impl AccessChange {
             Self::GrantRole { user, role } | Self::RevokeRole { user, role } => {
                 ([Some(user), Some(role)], None, None)
             }
+            Self::Certify { name, login } => ([Some(name), Some(&login.authority)], None, None),
             Self::Permit { role, permission } => {
                 ([Some(role), None], None, Some([&permission.start, &permission.end]))
             }

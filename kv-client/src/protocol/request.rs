@@ -95,6 +95,24 @@ pub enum Body {
         /// The new password.
         new: Secret,
     },
+    /// Requests the users who granted these leases. The answer is [`Answer::Access`](super::Answer::Access), and its tail
+    /// has the map that [`Client::lease_owners`](crate::Client::lease_owners) describes.
+    LeaseOwners {
+        /// The ids of the leases.
+        leases: Vec<u64>,
+    },
+    /// Requests the [`Certificates`](super::Certificates), which needs the role `root`. They are in the tail of an
+    /// [`Answer::Access`](super::Answer::Access), inside `Some`.
+    Certificates,
+    /// Requests a [`SignedCertificate`](super::SignedCertificate), or the text of the node's reason to issue none, in the
+    /// same way. The user must have a [`CertificateLogin`](crate::command::CertificateLogin).
+    SignCertificate {
+        /// The name of the user.
+        user: String,
+        /// An uncompressed point on the curve P-256.
+        #[serde(with = "serde_bytes")]
+        public_key: Vec<u8>,
+    },
 }
 
 impl Body {

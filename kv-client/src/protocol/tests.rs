@@ -118,6 +118,12 @@ fn the_format_of_requests_has_not_changed() {
     assert_golden(&request(Body::ChangeAccess(change)), "07f403000b070172");
     assert_golden(&request(Body::Access), "07f403000c");
     assert_golden(&request(Body::RoleUsage), "07f403000d");
+    assert_golden(&request(Body::LeaseOwners { leases: vec![9] }), "07f403000f0109");
+    assert_golden(&request(Body::Certificates), "07f4030010");
+    assert_golden(
+        &request(Body::SignCertificate { user: "u".into(), public_key: vec![4] }),
+        "07f403001101750104",
+    );
     let forwarded = Request { user: Some(UserId(5)), ..request(Body::Access) };
     assert_golden(&forwarded, "07f40301050c");
     assert_golden(&request(Body::Lease { lease: 9, after: b"k".to_vec() }), "07f403000909016b");

@@ -113,8 +113,8 @@ pub(crate) struct Usage(pub(crate) &'static str);
 struct Hints(Vec<String>);
 
 /// Attaches hints to the error that a command returns, without changing its message or exit code.
-pub(crate) fn with_hints(error: Error, hints: Vec<String>) -> anyhow::Error {
-    let error = anyhow::Error::new(error);
+pub(crate) fn with_hints(error: impl Into<anyhow::Error>, hints: Vec<String>) -> anyhow::Error {
+    let error = error.into();
     if hints.is_empty() { error } else { error.context(Hints(hints)) }
 }
 

@@ -1,19 +1,21 @@
 //! `kvctl user`, `role` and `auth`: manage authentication and RBAC.
 
+mod add;
+mod certificate;
+mod del;
+mod named_rights;
 mod roles;
 
 use std::ffi::OsString;
 use std::io::{self, Write};
 use std::path::PathBuf;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use kv_client::command::{AccessChange, AccessError, AccessList, Permission, ROOT, Secret, prefix_end};
-use kv_client::internal::escape::shell_word;
-use kv_client::internal::input::arguments::items;
 use kv_client::internal::input::size::ByteSize;
 use kv_client::protocol::{Credentials, Refusal};
-use kv_client::{Cause, Client, Error, NodeError, Problem};
+use kv_client::{Cause, Client, Error, Problem};
 use serde_json::json;
 
 use super::context;
@@ -38,20 +40,21 @@ pub(crate) enum AuthCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum UserCommand {
-    /// Add a user. Prompts for the password, or reads it from standard input
-    Add(AddUserArgs),
+    /// Add a user. Without --save or --cert, prompts for the password, or reads it from standard input
+    ///
+    /// With --save or --cert, the command can be repeated. It then fails if the user has rights that it does not name.
+    Add(add::AddUserArgs),
     /// Change a user's password and log the user out everywhere. Any user may change its own
     Passwd {
         /// User name
         name: String,
         #[command(flatten)]
         stray: StrayPassword,
-        /// Generate the password, and write it to this context file, or - for standard output. If the file exists, use its
-        /// password
+        /// Generate the password, and write it to this context file, or - for standard output
         #[arg(long, value_name = "FILE")]
         save: Option<PathBuf>,
     },
-    /// Remove a user
+    /// Remove a user, and with it its password and the certificates from user add --cert. Its roles, keys and leases remain
     Del {
         /// User name
         name: String,
@@ -72,24 +75,6 @@ pub(crate) enum UserCommand {
     },
     /// List the users with their roles
     List,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct AddUserArgs {
-    /// User name
-    name: String,
-    #[command(flatten)]
-    stray: StrayPassword,
-    /// Comma-separated roles to grant. The root role has full access
-    #[arg(long = "role", value_delimiter = ',', value_name = "ROLE,..")]
-    roles: Vec<String>,
-    /// Allow reading and writing the keys with this prefix, through a role with the user's name. Repeatable
-    #[arg(long = "prefix", value_name = "PREFIX")]
-    prefixes: Vec<Key>,
-    /// Generate the password, and write it with the endpoints and the CA to this context file, or - for standard
-    /// output. Repeating the command with the file keeps the password, and updates the rest
-    #[arg(long, value_name = "FILE")]
-    save: Option<PathBuf>,
 }
 
 // Takes the operands after a user's name, because clap would quote them in its error.
@@ -201,141 +186,6 @@ pub(crate) fn suggest_fix(global: &Global, error: &anyhow::Error) -> Option<Stri
     Some(global.subcommand(command))
 }
 
-/// Resolves the `--role` names, so that an unknown role is reported before the user is created.
-async fn resolve_roles(client: &Client, global: &Global, requested: Vec<String>) -> Result<Vec<String>> {
-    if requested.is_empty() {
-        return Ok(requested);
-    }
-    let AccessList { enabled, users, roles: existing, .. } = client.access().await?;
-    if enabled && !users.iter().flat_map(|(_, roles)| roles).any(|role| role == ROOT) {
-        // A caller without the root role sees only its own roles, and the node will refuse to add the user.
-        return Ok(requested);
-    }
-    let exists = |role: &str| role == ROOT || existing.iter().any(|(name, _)| name == role);
-    // Try an exact match before trimming, because a role name may start or end with a space.
-    let resolve = |role: String| if exists(&role) { vec![role] } else { items([role]) };
-    let roles: Vec<_> = requested.into_iter().flat_map(resolve).collect();
-    if let Some(missing) = roles.iter().find(|role| !exists(role)) {
-        let problem = Problem::Refused(Refusal::Access(AccessError::RoleUnknown));
-        let refused = NodeError { address: global.endpoints.join(","), problem };
-        return Err(Error::NotApplied(Cause::Refused(Box::new(refused))))
-            .with_context(|| format!("cannot add the user with --role {missing}"));
-    }
-    Ok(roles)
-}
-
-/// Adds a user and then grants each role. If it stops halfway, the hints say how to finish.
-async fn add_user(client: &Client, global: &Global, args: AddUserArgs) -> Result<()> {
-    let AddUserArgs { name, stray, roles, prefixes, save } = args;
-    stray.refuse()?;
-    let prefixes =
-        prefixes.into_iter().map(|prefix| key_to_change(Some(prefix))).collect::<Result<Vec<_>, _>>()?;
-    ensure!(prefixes.is_empty() || name != ROOT, Usage("root has access to all keys: remove --prefix"));
-    // Without a password prompt, nothing would show that a password has become part of the name, which nodes log.
-    ensure!(
-        save.is_none() || !name.contains(':') || global.literal_operands > 0,
-        Usage(
-            "--save generates the password, so NAME:PASSWORD is not possible: if the colon is part of the \
-             name, put the name after --"
-        )
-    );
-    let permissions = Vec::from_iter(prefixes.into_iter().map(|start| Permission {
-        end: prefix_end(&start),
-        start,
-        read: true,
-        write: true,
-    }));
-    if !permissions.is_empty() {
-        check_own_role(&client.access().await?, &name, &permissions)?;
-    }
-    let mut roles = match &save {
-        Some(path) => {
-            let roles = resolve_roles(client, global, roles).await?;
-            context::add_user(client, global, &name, path).await?;
-            roles
-        }
-        None => add_with_typed_password(client, global, &name, roles).await?,
-    };
-    if !permissions.is_empty() {
-        permit(client, &name, permissions).await.context("the user was added, but may lack permissions")?;
-        roles.push(name.clone());
-    }
-    grant_roles(client, global, &name, &roles).await?;
-    save.map_or(Ok(()), |path| context::report(&path))
-}
-
-/// Refuses if using the existing role `name` would give the user, or anyone else, access that was not asked for.
-fn check_own_role(list: &AccessList, name: &str, wanted: &[Permission]) -> Result<()> {
-    let Some((_, permissions)) = list.roles.iter().find(|(role, _)| role == name) else { return Ok(()) };
-    let holders =
-        Vec::from_iter(list.users.iter().filter(|(_, roles)| roles.iter().any(|role| role == name)));
-    let is_held = holders.iter().any(|(user, _)| user == name);
-    let is_shared = holders.iter().any(|(user, _)| user != name);
-    let gives_more = !is_held && permissions.iter().any(|known| !wanted.contains(known));
-    let gains = wanted.iter().any(|new| !permissions.contains(new));
-    ensure!(
-        !(gives_more || (is_shared && gains)),
-        "--prefix would use the role {name:?}, which has other permissions or other users, so nothing was changed: \
-         delete that role, or grant it with --role"
-    );
-    Ok(())
-}
-
-/// Gives the role `name` the permissions, and creates the role if necessary.
-async fn permit(client: &Client, name: &str, permissions: Vec<Permission>) -> Result<()> {
-    if !client.access().await?.roles.iter().any(|(role, _)| role == name) {
-        client.change_access(AccessChange::AddRole { name: name.to_owned() }).await?;
-    }
-    for permission in permissions {
-        client.change_access(AccessChange::Permit { role: name.to_owned(), permission }).await?;
-    }
-    Ok(())
-}
-
-/// Returns the resolved `roles`, which are not granted yet.
-async fn add_with_typed_password(
-    client: &Client,
-    global: &Global,
-    name: &str,
-    roles: Vec<String>,
-) -> Result<Vec<String>> {
-    let password = Some(password::read_new(name).await?);
-    let roles = resolve_roles(client, global, roles).await?;
-    if let Err(error) = client.change_access(AccessChange::AddUser { name: name.to_owned(), password }).await
-    {
-        let mut hints = slow_hash_hints(&error);
-        match &error {
-            Error::Unknown(_) => {
-                hints.push(format!(
-                    "to see whether the user was added, run {}",
-                    global.subcommand("user list")
-                ));
-            }
-            Error::NotApplied(Cause::Refused(refused))
-                if matches!(refused.problem, Problem::Refused(Refusal::Access(AccessError::UserExists))) =>
-            {
-                hints.push("the user's password and roles are unchanged".to_owned());
-            }
-            _ => return Err(error.into()),
-        }
-        hints.extend(roles.iter().map(|role| grant_hint(global, name, role)));
-        return Err(with_hints(error, hints));
-    }
-    Ok(roles)
-}
-
-async fn grant_roles(client: &Client, global: &Global, name: &str, roles: &[String]) -> Result<()> {
-    for (index, role) in roles.iter().enumerate() {
-        let grant = AccessChange::GrantRole { user: name.to_owned(), role: role.clone() };
-        if let Err(error) = client.change_access(grant).await {
-            let mut hints = vec!["the user was added, but may lack roles".to_owned()];
-            hints.extend(roles[index..].iter().map(|role| grant_hint(global, name, role)));
-            return Err(with_hints(error, hints));
-        }
-    }
-    Ok(())
-}
-
 /// A user without the root role may change only its own password, by proving that it knows the current one.
 pub(super) async fn set_password(
     client: &Client,
@@ -368,19 +218,9 @@ fn slow_hash_hints(error: &Error) -> Vec<String> {
     }
 }
 
-fn grant_hint(global: &Global, user: &str, role: &str) -> String {
-    let operands = format!("{} {}", shell_word(user), shell_word(role));
-    let command = if user.starts_with('-') || role.starts_with('-') {
-        global.command(&format!("user grant -- {operands}"))
-    } else {
-        global.subcommand(&format!("user grant {operands}"))
-    };
-    format!("to grant the role, run {command}")
-}
-
 pub(crate) async fn user(client: &Client, global: &Global, command: UserCommand) -> Result<()> {
     let change = match command {
-        UserCommand::Add(args) => return add_user(client, global, args).await,
+        UserCommand::Add(args) => return add::add_user(client, global, args).await,
         UserCommand::Passwd { name, stray, save } => {
             stray.refuse()?;
             if let Some(path) = save {
@@ -389,7 +229,7 @@ pub(crate) async fn user(client: &Client, global: &Global, command: UserCommand)
             let password = password::read_new(&name).await?;
             return set_password(client, global, name, password).await;
         }
-        UserCommand::Del { name } => AccessChange::RemoveUser { name },
+        UserCommand::Del { name } => return del::delete_user(client, global, name).await,
         UserCommand::Grant { name, role } => AccessChange::GrantRole { user: name, role },
         UserCommand::Revoke { name, role } => AccessChange::RevokeRole { user: name, role },
         UserCommand::List => return list_users(&client.access().await?, global),
@@ -397,7 +237,7 @@ pub(crate) async fn user(client: &Client, global: &Global, command: UserCommand)
     Ok(client.change_access(change).await?)
 }
 
-pub(crate) async fn role(client: &Client, output: Option<Format>, command: RoleCommand) -> Result<()> {
+pub(crate) async fn role(client: &Client, global: &Global, command: RoleCommand) -> Result<()> {
     let change = match command {
         RoleCommand::Add { name } => AccessChange::AddRole { name },
         RoleCommand::Del { name } => AccessChange::RemoveRole { name },
@@ -414,9 +254,9 @@ pub(crate) async fn role(client: &Client, output: Option<Format>, command: RoleC
         RoleCommand::Limit { name, bytes, write_rate } => {
             ensure!(name != ROOT, Usage("the root role has no limits"));
             let [bytes, write_rate] = [bytes, write_rate].map(|size| size.map(ByteSize::bytes));
-            AccessChange::Limit { role: name, bytes, write_rate }
+            return roles::limit(client, global, name, bytes, write_rate).await;
         }
-        RoleCommand::List => return roles::list(client, output).await,
+        RoleCommand::List => return roles::list(client, global.output).await,
     };
     Ok(client.change_access(change).await?)
 }

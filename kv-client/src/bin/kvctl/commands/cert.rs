@@ -94,7 +94,8 @@ fn load_or_create_ca(dir: &Path, days: u32) -> Result<Authority> {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             ensure!(
                 !certificate.exists(),
-                "{} is missing. This CA key is needed to sign the cluster's certificates",
+                "{} is missing. This CA key is needed to sign the cluster's certificates. In a cluster from kvd \
+                 init, run kvctl user add NAME --cert DIR instead",
                 key_path.display()
             );
             let created = Authority::create(CA_NAME, validity(CA_DAYS))?;

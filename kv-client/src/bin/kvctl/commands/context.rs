@@ -7,10 +7,11 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Command;
-use kv_client::command::{AccessChange, AccessError};
+use kv_client::command::{AccessChange, Secret};
+use kv_client::internal::authority::certificates_in;
 use kv_client::internal::escape::{printable, shell_bytes, shell_operand, shell_word};
-use kv_client::protocol::{HelloRefusal, Refusal};
-use kv_client::{Cause, Client, Context, Error, Problem};
+use kv_client::protocol::Credentials;
+use kv_client::{Client, Context};
 use raft_net::internal::read_pem;
 
 use crate::exit::Usage;
@@ -71,8 +72,16 @@ pub(crate) fn print_env(global: &Global) -> Result<()> {
     Ok(())
 }
 
-/// Returns a context of `user` for this cluster. An existing file keeps its password.
-async fn prepare(client: &Client, global: &Global, user: &str, path: &Path) -> Result<Context> {
+/// Returns a context of `user` for this cluster with a new password, and the password in the existing file.
+///
+/// Invariant (no old password): the cluster never gets a password from a file. It may be one that was replaced because it
+/// leaked, and nothing in the file tells.
+async fn prepare(
+    client: &Client,
+    global: &Global,
+    user: &str,
+    path: &Path,
+) -> Result<(Context, Option<Secret>)> {
     ensure!(
         global.tls.servers.is_none() && !global.tls.tls_verify_host,
         Usage(
@@ -87,32 +96,27 @@ async fn prepare(client: &Client, global: &Global, user: &str, path: &Path) -> R
         // The advertised addresses may be unreachable from here, as behind a load balancer.
         endpoints.clone_from(&global.endpoints);
     }
-    let ca = global.tls.tls_ca.as_deref().map(read_certificates).transpose()?;
-    ensure!(
-        ca.as_ref().is_none_or(|ca| !ca.is_empty()),
-        Usage("--save reads --tls-ca a second time, which a pipe does not allow: name a file")
-    );
-    let mut context = Context::generate(endpoints, user.to_owned(), ca);
-    if is_saved(path) {
-        let earlier = Context::read(path)?;
-        let shares_endpoint = earlier.endpoints.iter().any(|address| context.endpoints.contains(address));
-        let shares_ca = earlier.ca.is_some() && earlier.ca == context.ca;
-        ensure!(
-            earlier.user == user && (shares_endpoint || shares_ca),
-            "{} is the context of {:?} at {}: choose another file",
-            path.display(),
-            earlier.user,
-            earlier.endpoints.join(",")
-        );
-        if earlier.ca != context.ca {
-            say!(
-                "note: {} gets the CA of this connection instead of its own",
-                printable(&path.to_string_lossy())
-            );
-        }
-        context.password = earlier.password;
+    let context = Context::generate(endpoints, user.to_owned(), connection_ca(global)?);
+    if !is_saved(path) {
+        return Ok((context, None));
     }
-    Ok(context)
+    let earlier = Context::read(path)?;
+    let shares_endpoint = earlier.endpoints.iter().any(|address| context.endpoints.contains(address));
+    let shares_ca = earlier.ca.is_some() && earlier.ca == context.ca;
+    ensure!(
+        earlier.user == user && (shares_endpoint || shares_ca),
+        "{} is the context of {:?} at {}: choose another file",
+        path.display(),
+        earlier.user,
+        earlier.endpoints.join(",")
+    );
+    if earlier.ca != context.ca {
+        say!(
+            "note: {} gets the CA of this connection instead of its own",
+            printable(&path.to_string_lossy())
+        );
+    }
+    Ok((context, Some(earlier.password)))
 }
 
 /// Invariant (file first): the file is durable before the cluster gets its password. An interrupted command therefore
@@ -130,11 +134,15 @@ fn is_saved(path: &Path) -> bool {
     !is_stdout(path) && path.exists()
 }
 
-/// Omits all other sections, because the file may also hold the CA's key, as `kvd.toml` does.
-fn read_certificates(path: &Path) -> io::Result<String> {
-    let sections = read_pem(path)?;
-    let certificates = sections.split_inclusive("-----END CERTIFICATE-----\n");
-    Ok(certificates.filter_map(|text| text.get(text.rfind("-----BEGIN CERTIFICATE-----")?..)).collect())
+/// The CA certificates with which this command verifies the nodes.
+pub(super) fn connection_ca(global: &Global) -> Result<Option<String>> {
+    let Some(path) = &global.tls.tls_ca else { return Ok(None) };
+    let ca = certificates_in(&read_pem(path)?);
+    ensure!(
+        !ca.is_empty(),
+        Usage("this command reads --tls-ca a second time, which a pipe does not allow: name a file")
+    );
+    Ok(Some(ca))
 }
 
 /// `user add --save`: adds the user, or checks that it has the password of the file.
@@ -150,39 +158,35 @@ pub(super) async fn add_user(client: &Client, global: &Global, name: &str, path:
             set_password()
         );
     }
-    let context = prepare(client, global, name, path).await?;
-    if !exists {
+    let (mut context, saved) = prepare(client, global, name, path).await?;
+    let Some(saved) = saved.filter(|_| exists) else {
+        if is_saved(path) {
+            say!("note: the user is new, so {} gets a new password", printable(&path.to_string_lossy()));
+        }
         save(&context, path)?;
         let add = AccessChange::AddUser { name: name.to_owned(), password: Some(context.password) };
         return Ok(client.change_access(add).await?);
-    }
+    };
     ensure!(
-        logs_in(global, &context).await?,
-        "the user {name:?} has another password than {}: pass its current context to --save. To set this file's password \
-         again, which locks out the current context, run {}",
+        logs_in(global, name, &saved).await?,
+        "the user {name:?} has another password than {}: pass its current context to --save. To give it a new password, \
+         which locks out the current context, run {}",
         path.display(),
         set_password()
     );
+    context.password = saved;
     save(&context, path)
 }
 
-async fn logs_in(global: &Global, context: &Context) -> Result<bool> {
+async fn logs_in(global: &Global, user: &str, password: &Secret) -> Result<bool> {
     let mut as_user = global.clone();
-    as_user.login.credentials = Some(context.credentials());
+    as_user.login.credentials =
+        Some(Credentials::Password { user: user.to_owned(), password: password.clone() });
     match clients::connect(&as_user, false)?.members().await {
         Ok(_) => Ok(true),
-        Err(error) if is_wrong_password(&error) => Ok(false),
+        Err(error) if error.is_wrong_password() => Ok(false),
         Err(error) => Err(error.into()),
     }
-}
-
-fn is_wrong_password(error: &Error) -> bool {
-    let Error::NotApplied(Cause::Refused(refused)) = error else { return false };
-    matches!(
-        refused.problem,
-        Problem::HelloRefused(HelloRefusal::Credentials { .. })
-            | Problem::Refused(Refusal::Access(AccessError::WrongPassword))
-    )
 }
 
 /// `user passwd --save`.
@@ -193,10 +197,12 @@ pub(super) async fn set_password(client: &Client, global: &Global, name: String,
         "the user {:?} does not exist, or you may not change its password",
         shown_name(&name)
     );
-    let existed = is_saved(path);
-    let context = prepare(client, global, &name, path).await?;
+    let (context, saved) = prepare(client, global, &name, path).await?;
     // Without authentication, any password logs in.
-    if existed && access.enabled && logs_in(global, &context).await? {
+    if let Some(saved) = saved
+        && access.enabled
+        && logs_in(global, &name, &saved).await?
+    {
         bail!(
             "the user {name:?} already has the password in {}, so it is unchanged: to generate a new one, name a new file",
             path.display()
