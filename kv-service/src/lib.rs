@@ -92,8 +92,8 @@ pub mod internal {
 /// and etcd password hashes. In version 4, `kvd etcd` saves snapshots in etcd's format. In version 5, continuous backup
 /// uses format 2 and adds timestamps to log entries, and authentication works even if `root` has no password. In
 /// version 6, etcd clients' entries carry a tag, so that their writes survive a leader change. Version 7 adds limits
-/// for roles, the granter of a lease, changing one's own password, and signed comparisons of lease ids. Version 8 adds no
-/// command yet, but shows that every member keeps the authentication that its config file requires.
+/// for roles, the granter of a lease, changing one's own password, and signed comparisons of lease ids. Version 8 adds the
+/// certificates of users, and shows that every member keeps the authentication that its config file requires.
 ///
 /// A cluster of [`replica`]s stays at cluster version 3 as long as its application's own version is 1.
 pub const CLUSTER_VERSION: u32 = 8;

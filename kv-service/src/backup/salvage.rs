@@ -28,7 +28,7 @@ use crate::membership::first_revision::clock_behind_warning;
 use crate::memory::Allowance;
 use crate::node::data_dir::{LOG, SNAPSHOTS, SideFiles, SmallFile, recorded_formats};
 use crate::store::wall_clock::system_ms;
-use crate::store::{Access, Entry, MIN_BUMP, Store, VERSION_5, revision_clock};
+use crate::store::{Entry, MIN_BUMP, SavedAccess, Store, VERSION_5, revision_clock};
 
 /// Caps the report, since a failing disk can corrupt thousands of batches.
 const MAX_LISTED_PROBLEMS: usize = 10;
@@ -216,7 +216,7 @@ fn keep_newest_access(
 ) -> Result<Option<LogIndex>, BackupError> {
     let files = SideFiles::unlocked(dir);
     let path = files.path(SmallFile::Access);
-    match files.try_load::<(LogIndex, Access)>(SmallFile::Access) {
+    match files.try_load(SmallFile::Access).map(|saved| saved.map(SavedAccess::into_parts)) {
         Ok(Some((index, access))) if index > store.stats().applied_index => {
             store.replace_access(access);
             Ok(Some(index))

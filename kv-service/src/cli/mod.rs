@@ -1,8 +1,11 @@
 //! The `kvd` binary: runs the [`Command`] given on the command line and chooses the exit code.
 
+mod cluster_files;
 mod init;
 mod preflight;
+mod reset_root;
 mod rollback;
+mod rotate_ca;
 mod snapshot;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
@@ -98,8 +101,9 @@ fn execute(command: &Command, sources: &Sources) -> Outcome {
         _ = fs::write("/proc/self/oom_score_adj", "1000");
     }
     match command {
-        Command::Init(args) => init::init(args),
-        Command::RotateCa(args) => init::rotate_ca(args),
+        Command::Init(args) => init::init(args).map_err(with_causes),
+        Command::RotateCa(args) => rotate_ca::rotate_ca(args).map_err(with_causes),
+        Command::ResetRoot(args) => reset_root::reset_root(args).map_err(with_causes),
         Command::Run(node) => Ok(run(node, sources, inherited_umask)),
         Command::Config(node) if node.is_preflight() => Ok(preflight::run(node, sources)),
         Command::Config(node) => show_config(node, sources),
@@ -119,12 +123,18 @@ fn execute(command: &Command, sources: &Sources) -> Outcome {
     }
 }
 
+/// Only an error's own message is printed, so it must include the causes that `anyhow` keeps apart.
+fn with_causes(error: anyhow::Error) -> anyhow::Error {
+    anyhow::anyhow!("{error:#}")
+}
+
 /// Whether the command may load a store into memory while a node is running on the same host.
 fn may_load_a_second_store(command: &Command) -> bool {
     match command {
         Command::Config(node) => node.is_preflight(),
         Command::Init(_)
         | Command::RotateCa(_)
+        | Command::ResetRoot(_)
         | Command::Run(_)
         | Command::Recover(_)
         | Command::Manual { .. } => false,

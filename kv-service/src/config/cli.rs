@@ -11,8 +11,8 @@ use kv_client::internal::escape::printable;
 use super::rollback::RollbackCommand;
 use super::undo::UndoArgs;
 use super::{
-    ConvertArgs, InitArgs, NodeArgs, RestoreArgs, RestorePointArgs, RotateCaArgs, Settings, TlsSettings,
-    VerifyArgs, etcd,
+    ConvertArgs, InitArgs, NodeArgs, ResetRootArgs, RestoreArgs, RestorePointArgs, RotateCaArgs, Settings,
+    TlsSettings, VerifyArgs, etcd,
 };
 
 /// `kvd`: a node of the replicated key-value store.
@@ -41,8 +41,13 @@ pub(crate) enum Command {
     /// Create the files that move a cluster from kvd init to a new CA
     ///
     /// Install NEW/transition.toml on one machine at a time, give the clients the new CA, and then install
-    /// NEW/kvd.toml in the same way. No file is ever overwritten.
+    /// NEW/kvd.toml in the same way. Asks the cluster which users need a new certificate. No file is ever overwritten.
     RotateCa(RotateCaArgs),
+    /// Give root a new password, by proving possession of the CA's key
+    ///
+    /// Logs in to the running cluster with the key in DIR/kvd.toml, and writes the new password to DIR/root.context.
+    /// Clients that use root's old password are logged out.
+    ResetRoot(ResetRootArgs),
     /// Run a node
     ///
     /// With no options, this starts a single-node cluster that is reachable only from this machine. SIGTERM or SIGINT

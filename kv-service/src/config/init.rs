@@ -1,4 +1,4 @@
-//! The command lines of `kvd init` and `kvd rotate-ca`.
+//! The command lines of `kvd init`, `kvd rotate-ca` and `kvd reset-root`.
 
 use std::path::PathBuf;
 
@@ -37,6 +37,31 @@ pub(crate) struct RotateCaArgs {
     pub(crate) old: PathBuf,
     /// Directory for the new files
     pub(crate) new: PathBuf,
+    #[command(flatten)]
+    pub(crate) route: RouteArgs,
+}
+
+#[derive(Debug, Args)]
+#[command(about = None, long_about = None)]
+pub(crate) struct ResetRootArgs {
+    /// Directory with the kvd.toml that the nodes run
+    pub(crate) dir: PathBuf,
+    #[command(flatten)]
+    pub(crate) route: RouteArgs,
+}
+
+#[derive(Debug, Args)]
+#[command(about = None, long_about = None)]
+pub(crate) struct RouteArgs {
+    /// Reach the cluster at these client addresses, such as that of a port-forward, instead of those in the files
+    #[arg(long, short, value_name = "HOST:PORT,..", value_delimiter = ',')]
+    pub(crate) endpoints: Vec<Address>,
+}
+
+/// The client address of each of a config file's `machines`. `client` is its setting with that name.
+pub(crate) fn client_addresses(machines: &[String], client: Option<&str>) -> Vec<String> {
+    let client = Address::unchecked(client.unwrap_or(DEFAULT_CLIENT).to_owned());
+    machines.iter().map(|host| with_host(&client, host).to_string()).collect()
 }
 
 impl InitArgs {
@@ -45,7 +70,8 @@ impl InitArgs {
     /// Returns a usage error if the nodes could not use the arguments.
     pub(crate) fn check(&self) -> Result<(), String> {
         for (index, machine) in self.machines.iter().enumerate() {
-            if self.machines[..index].contains(machine) {
+            let is_same = |other: &Machine| other.0.trim_end_matches('.') == machine.0.trim_end_matches('.');
+            if self.machines[..index].iter().any(is_same) {
                 return Err(format!("{} is listed twice: list each machine once", machine.0));
             }
         }
@@ -59,9 +85,25 @@ impl InitArgs {
         }
     }
 
+    /// An even number of machines needs a larger quorum than one machine fewer, and survives no more failures.
+    pub(crate) fn fault_tolerance_warning(&self) -> Option<String> {
+        let count = self.machines.len();
+        if !count.is_multiple_of(2) {
+            return None;
+        }
+        let quorum = count / 2 + 1;
+        Some(format!(
+            "{count} machines need {quorum} for a quorum, so writes stop if {} of them fail{}, as with {}: use {} to \
+             survive that",
+            count / 2,
+            if count == 2 { "s" } else { "" },
+            count - 1,
+            count + 1
+        ))
+    }
+
     /// The client address of each machine.
     pub(crate) fn endpoints(&self) -> Vec<String> {
-        let default = Address::unchecked(DEFAULT_CLIENT.to_owned());
-        self.machines.iter().map(|machine| with_host(&default, &machine.0).to_string()).collect()
+        client_addresses(&Vec::from_iter(self.machines.iter().map(|machine| machine.0.clone())), None)
     }
 }

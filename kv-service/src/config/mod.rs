@@ -28,6 +28,7 @@ pub(crate) mod restore_point;
 mod rollback;
 mod settings;
 mod setup;
+mod signer;
 mod sources;
 #[cfg(test)]
 mod tests;
@@ -47,7 +48,7 @@ pub use url::{Url, UrlError};
 pub(crate) use cli::{Cli, Command, InspectCommand, RecoverArgs, SnapshotCommand, usage_error};
 pub(crate) use convert::{BackupFormat, ConvertArgs};
 pub(crate) use etcd::restore::{RestoreArgs, VerifyArgs};
-pub(crate) use init::{InitArgs, RotateCaArgs};
+pub(crate) use init::{InitArgs, ResetRootArgs, RotateCaArgs, RouteArgs, client_addresses};
 pub(crate) use listen::ListenError;
 pub(crate) use location::Location;
 pub(crate) use node::{
@@ -59,5 +60,6 @@ pub(crate) use request_limits::RequestLimits;
 pub(crate) use restore_point::RestorePointArgs;
 pub(crate) use rollback::{RollbackConfig, RollbackStep};
 pub(crate) use setup::Setup;
+pub(crate) use signer::Signer;
 pub(crate) use sources::{CommandLine, Sources};
 pub(crate) use validation::ConfigError;

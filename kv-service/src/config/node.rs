@@ -15,7 +15,7 @@ use raft_core::driver::SnapshotPolicy;
 use raft_log::LogOptions;
 
 use super::settings::DEFAULT_BACKUP_RETENTION;
-use super::{Address, ConfigError, RequestLimits, Settings, Url};
+use super::{Address, ConfigError, RequestLimits, Settings, Signer, Url};
 use crate::layout;
 use crate::limits::top::DEFAULT_SLOW_REQUEST_TIME;
 use crate::limits::watches::{DEFAULT_PROGRESS_INTERVAL, MIN_PROGRESS_INTERVAL};
@@ -305,6 +305,7 @@ pub(crate) struct ServiceConfig {
     pub(crate) initial_root: Option<PasswordHash>,
     /// Whether a client can authenticate with its certificate on some listener.
     pub(crate) has_certificate_users: bool,
+    pub(crate) signer: Signer,
 }
 
 impl ServiceConfig {
@@ -332,6 +333,7 @@ impl ServiceConfig {
             bcrypt_cost: settings.bcrypt_cost.map(bcrypt::clamp_cost),
             initial_root: settings.initial_root_hash.as_ref().and_then(|hash| bcrypt::parse(hash.as_bytes())),
             has_certificate_users: network.has_certificate_users(),
+            signer: Signer::resolve(settings),
         }
     }
 }

@@ -8,10 +8,10 @@ use raft_core::types::LogIndex;
 
 use crate::config::Config;
 use crate::node::data_dir::{SideFiles, SmallFile};
-use crate::store::{Access, SharedAccess};
+use crate::store::{SavedAccess, SharedAccess};
 
 pub(super) fn load(files: SideFiles, log: &Recovered, config: &Config) -> SharedAccess {
-    let mut saved: Option<(LogIndex, Access)> = files.load(SmallFile::Access);
+    let mut saved = files.load(SmallFile::Access).map(SavedAccess::into_parts);
     // In release 0.1.4, a restore left the old access file behind. That file's log index is beyond the end of the new
     // log, so it would take precedence over later changes to users and roles unless it is removed.
     if saved.take_if(|(index, _)| !may_have_applied(log, *index)).is_some() {
@@ -23,7 +23,7 @@ pub(super) fn load(files: SideFiles, log: &Recovered, config: &Config) -> Shared
         files.remove(SmallFile::Access);
     }
     SharedAccess::durable(saved, config.service.initial_root.is_some(), move |index, access| {
-        files.store(SmallFile::Access, &(index, access))
+        files.store(SmallFile::Access, &SavedAccess::new(index, access))
     })
 }
 

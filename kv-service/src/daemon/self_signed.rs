@@ -6,8 +6,10 @@ use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use kv_client::internal::authority::certificate_names;
+use kv_client::internal::authority::new_key;
 use raft_net::tls::{Identity, TlsError};
-use rcgen::{CertifiedKey, KeyPair};
+use rcgen::{CertificateParams, CertifiedKey, KeyPair};
 
 use crate::config::listen::Port;
 use crate::node::atomic_file;
@@ -62,9 +64,15 @@ fn generate(port: &Port) -> Result<CertifiedKey<KeyPair>, TlsError> {
     let mut hosts = vec!["localhost".to_owned()];
     for address in addresses {
         let host = address.parts().0.to_owned();
-        if host.is_ascii() && !host.contains('/') && !hosts.contains(&host) {
+        if host.is_ascii() && !host.contains('/') {
             hosts.push(host);
         }
     }
-    rcgen::generate_simple_self_signed(hosts).map_err(|error| TlsError::Options { reason: error.to_string() })
+    let hosts = certificate_names(hosts.iter().map(String::as_str));
+    let create = || {
+        let signing_key = new_key()?;
+        let cert = CertificateParams::new(hosts)?.self_signed(&signing_key)?;
+        Ok(CertifiedKey { cert, signing_key })
+    };
+    create().map_err(|error: rcgen::Error| TlsError::Options { reason: error.to_string() })
 }

@@ -18,7 +18,8 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::close::close_gracefully;
 use super::error::ConnectionError;
-use super::rpc::policy::Policy;
+use super::rpc::errors::REVOKED_CERTIFICATE;
+use super::rpc::policy::{Claim, Policy};
 use crate::limits::{
     CLOSE_TIMEOUT, HELLO_FRAME_LIMITS, HELLO_TIMEOUT, IDLE_READ_BUFFER_BYTES, REQUEST_FRAME_LIMITS,
 };
@@ -244,19 +245,8 @@ async fn admit(
         return Err(HelloRefusal::TooManyConnections { name, most });
     }
     let user = match &hello.credentials {
-        None => match policy.certificate_user(access) {
-            Some(user) => {
-                let users = service.confirmed_access().await.unwrap_or_else(|_unsure| service.access());
-                match users.find(user) {
-                    Some((user, _)) => user,
-                    None if users.awaits_secret() => {
-                        let reason = "the cluster has not enabled authentication yet".to_owned();
-                        let reason = service.login_obstacle().unwrap_or(reason);
-                        return Err(HelloRefusal::NotReady { name, reason });
-                    }
-                    None => UserId::NONE,
-                }
-            }
+        None => match policy.certificate(access) {
+            Some(claim) => certificate_user(claim, service, source).await?,
             None => UserId::NONE,
         },
         Some(credentials) => match service.log_in(credentials, source).await {
@@ -281,6 +271,32 @@ async fn admit(
     let cluster_id = cluster_id.map(|cluster_id| cluster_id.0);
     let caller = service::Caller { user, forwards: hello.forward, ..service::Caller::default() };
     Ok((Welcome { protocol, cluster_id, node_id: local.node_id.get(), name }, caller))
+}
+
+/// A name without a user logs nobody in, but a certificate that the cluster has revoked is an error.
+async fn certificate_user(
+    Claim { name: user, login_id }: Claim<'_>,
+    service: &Service,
+    source: Option<IpAddr>,
+) -> Result<UserId, HelloRefusal> {
+    let name = service.local().name.clone();
+    let users = service.confirmed_access().await.unwrap_or_else(|_unsure| service.access());
+    if let Some(user) = users.certificate_user(user, login_id) {
+        return Ok(user);
+    }
+    if users.awaits_secret() {
+        let reason = "the cluster has not enabled authentication yet".to_owned();
+        return Err(HelloRefusal::NotReady { name, reason: service.login_obstacle().unwrap_or(reason) });
+    }
+    let Some(id) = login_id.filter(|_| users.is_enabled()) else { return Ok(UserId::NONE) };
+    if let Some(root) = service.log_in_by_ca_key(user, id, source).await {
+        return Ok(root);
+    }
+    match service.log_in_by_certificate(user, id).await {
+        Ok(Some(user)) => Ok(user),
+        Ok(None) => Err(HelloRefusal::Credentials { name, reason: REVOKED_CERTIFICATE.to_owned() }),
+        Err(refusal) => Err(HelloRefusal::NotReady { name, reason: refusal.to_string() }),
+    }
 }
 
 #[cfg(test)]

@@ -3,12 +3,14 @@
 //! The store checks permissions when it applies a command and on each read, so a revocation takes effect at the same log
 //! entry on every node.
 
+mod certificates;
 mod initial;
 mod limits;
 mod lookup;
 mod readable;
 mod restore;
 mod revived;
+mod saved;
 mod shared;
 #[cfg(test)]
 mod tests;
@@ -18,8 +20,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use kv_client::command::{
-    AccessChange, AccessError, AccessList, Command, KeyRange, Keys, Operation, PasswordHash, Permission,
-    Properties, Query, ROOT, RoleLimits, Transaction, UserId,
+    AccessChange, AccessError, AccessList, CertificateLogin, Command, KeyRange, Keys, Operation,
+    PasswordHash, Permission, Properties, Query, ROOT, RoleLimits, Transaction, UserId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +29,7 @@ use super::Store;
 use super::keys::Leases;
 use super::record::{self, SmallRecord};
 pub(super) use limits::Scope;
+pub use saved::SavedAccess;
 pub use shared::SharedAccess;
 
 /// The users and roles of a cluster.
@@ -44,6 +47,9 @@ pub struct Access {
     /// Only of roles that have a limit. They have their own record in a snapshot.
     #[serde(skip)]
     limits: BTreeMap<String, RoleLimits>,
+    /// By user name, only of users that the cluster has issued a certificate to. They have their own record too.
+    #[serde(skip)]
+    certificates: BTreeMap<String, CertificateLogin>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,11 +88,14 @@ impl Access {
         self.changed_at
     }
 
-    /// Creates the record of the users and roles, followed by that of the limits if there are any.
+    /// Creates the record of the users and roles, followed by those of the limits and the certificates if there are any.
     pub(super) fn records(&self) -> SmallRecord {
         let mut records = record::serialized(record::ACCESS, self);
         if !self.limits().is_empty() {
             records.extend(record::serialized(record::LIMITS, self.limits()));
+        }
+        if !self.certificates.is_empty() {
+            records.extend(record::serialized(record::CERTIFICATES, &self.certificates));
         }
         records
     }
@@ -199,6 +208,7 @@ impl Access {
                 let (id, _) = self.find(name).ok_or(AccessError::UserUnknown)?;
                 self.protect_root(name, ROOT)?;
                 self.users.remove(&id);
+                self.certificates.remove(name);
             }
             AccessChange::GrantRole { user, role } => {
                 // The role `root` is built in and allows everything, so it need not be in `self.roles`.
@@ -232,6 +242,7 @@ impl Access {
             }
             AccessChange::Forbid { role, start, end } => self.forbid(role, KeyRange { start, end })?,
             AccessChange::Limit { role, bytes, write_rate } => self.limit(role, *bytes, *write_rate)?,
+            AccessChange::Certify { name, login } => self.certify(name, login)?,
         }
         self.secret.get_or_insert(*secret);
         (self.revision, self.changed_at) = (self.revision + 1, entry);

@@ -52,6 +52,9 @@ pub const VERSION_6: u32 = 6;
 /// The first cluster version with limits for roles, and in which a lease records its granter.
 pub const VERSION_7: u32 = 7;
 
+/// The first cluster version that records the certificates of users.
+pub const VERSION_8: u32 = 8;
+
 /// A decoded entry.
 pub struct Entry<'a> {
     pub envelope: Envelope,

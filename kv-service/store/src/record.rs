@@ -18,12 +18,13 @@
 //!   9 replaced a key with its value, as it was before its first change in the history
 //!  10 limits   the limits of each role that has any, encoded by postcard (format 5)
 //!  11 granted  like a lease, followed by: XXH3-64 of the granter's name u64 (format 5)
+//!  12 certified the login id and the CA of each user that has certificates, encoded by postcard (format 6)
 //! 255 end      keys u64 | changes u64 | leases u64 | sessions u64 | replies u64 | state hash u128
 //! ```
 //! The alarms fill the rest of the header's body. All numbers are little-endian. The meaning of a kind or version never
 //! changes. Newer releases can only add kinds and versions. The header's version identifies the format of the whole
-//! snapshot or backup, so it increases whenever a record kind or version is added. Version 5 has the body of version 3, and
-//! is written only for a state that needs its records. The number 4 belongs to compressed backups.
+//! snapshot or backup, so it increases whenever a record kind or version is added. Versions 5 and 6 have the body of version 3,
+//! and are written only for a state that needs their records. The number 4 belongs to compressed backups.
 
 use std::io::{self, Write};
 
@@ -44,6 +45,7 @@ pub(super) const ACCESS: u8 = 8;
 pub(super) const REPLACED: u8 = 9;
 pub(super) const LIMITS: u8 = 10;
 pub(super) const GRANTED_LEASE: u8 = 11;
+pub(super) const CERTIFICATES: u8 = 12;
 pub(super) const END: u8 = 255;
 
 /// The format version of a record. Only the header record has higher versions, which are used from cluster version 2
@@ -51,7 +53,10 @@ pub(super) const END: u8 = 255;
 pub(super) const VERSION: u8 = 1;
 
 /// The newest header version, which identifies the snapshot format.
-pub const SNAPSHOT_FORMAT: u8 = 5;
+pub const SNAPSHOT_FORMAT: u8 = 6;
+
+/// The oldest format that has limits and granters.
+pub(super) const FORMAT_WITH_LIMITS: u8 = 5;
 
 /// Size of the prefix of each record: kind, version and body length.
 pub(super) const HEAD_BYTES: usize = 6;

@@ -213,7 +213,7 @@ fn decode_header(record: &Record<'_>) -> Option<(State, u64)> {
     state.keys.oldest_when_loaded = oldest;
     state.cluster_version = cluster_version.try_into().ok()?;
     let version_matches = match record.version {
-        record::SNAPSHOT_FORMAT => state.cluster_version >= VERSION_3,
+        record::FORMAT_WITH_LIMITS..=record::SNAPSHOT_FORMAT => state.cluster_version >= VERSION_3,
         version => u32::from(version) == state.cluster_version.min(VERSION_3),
     };
     (version_matches && start <= oldest && oldest <= revision).then_some((state, revision))
@@ -310,6 +310,13 @@ impl Restorer {
                 access.set_limits(postcard::from_bytes(&record.body).ok()?);
                 self.state.set_access(access);
                 return (record.number == 2).then_some(());
+            }
+            record::CERTIFICATES => {
+                let mut access = Access::clone(&self.state.access);
+                let is_next = record.number == if access.limits().is_empty() { 2 } else { 3 };
+                access.set_certificates(postcard::from_bytes(&record.body).ok()?);
+                self.state.set_access(access);
+                return is_next.then_some(());
             }
             record::KEY => 0,
             record::REPLACED | record::PUT | record::DELETE => 1,
@@ -461,7 +468,7 @@ impl<'a> Records<'a> {
         let mut head = [0; record::HEAD_BYTES];
         self.reader.read_exact(&mut head).map_err(read_error)?;
         let [kind, version, length @ ..] = head;
-        let known = matches!(kind, record::HEADER..=record::GRANTED_LEASE | record::END);
+        let known = matches!(kind, record::HEADER..=record::CERTIFICATES | record::END);
         let newest = if kind == record::HEADER { record::SNAPSHOT_FORMAT } else { record::VERSION };
         if !known || !(record::VERSION..=newest).contains(&version) {
             return Err(RestoreError::Newer { number, kind, version });

@@ -315,9 +315,14 @@ impl State {
             return record::header([applied, revision, oldest, time]);
         }
         let numbers = [applied, revision, oldest, time, start, watch_horizon, version.into()];
-        // A restored cluster starts at a lower version, but keeps its limits and granters.
-        let needs_newest = !self.access.limits().is_empty() || self.keys.leases.has_granters();
-        let format = if needs_newest { record::SNAPSHOT_FORMAT } else { version.min(VERSION_3) as u8 };
+        // A restored cluster starts at a lower version, but keeps its certificates, limits and granters.
+        let format = if !self.access.certificates().is_empty() {
+            record::SNAPSHOT_FORMAT
+        } else if !self.access.limits().is_empty() || self.keys.leases.has_granters() {
+            record::FORMAT_WITH_LIMITS
+        } else {
+            version.min(VERSION_3) as u8
+        };
         record::long_header(format, numbers, &self.alarms.encode())
     }
 

@@ -8,7 +8,7 @@ use std::process::Stdio;
 use tokio::process::Command;
 
 use crate::cluster::{kvctl, kvd};
-use crate::testkit::addresses::unique_host;
+use crate::testkit::addresses::reserve_network;
 
 const TUTORIAL: &str = include_str!("../../../docs/tutorial.md");
 
@@ -38,18 +38,17 @@ fn prepend_to_path(dirs: Vec<PathBuf>) -> OsString {
 }
 
 #[tokio::test]
-#[ignore = "needs curl and openssl"]
+#[ignore = "needs curl"]
 async fn the_commands_of_the_tutorial_work() {
     crate::testkit::programs::require("curl");
-    crate::testkit::programs::require("openssl");
     let directory = tempfile::tempdir().unwrap();
     let path = prepend_to_path(install(&directory.path().join("package")));
-    // The tutorial uses fixed ports, so the test moves them to a loopback address that no other test uses.
-    let address = unique_host();
+    // The tutorial uses fixed ports, so the test moves them to a loopback network that no other test uses.
+    let network = reserve_network() + ".";
     let script: String = code_blocks("sh").into_iter().flat_map(|block| [block, "\n"]).collect();
     // The trap kills the nodes when the script exits, even after a failed command.
     let preamble = "set -euo pipefail\ntrap 'kill -9 $(cat *.pid) 2> /dev/null || true' EXIT\n";
-    let script = [preamble, &script].concat().replace("127.0.0.1", &address);
+    let script = [preamble, &script].concat().replace("127.0.0.", &network);
     // If the script hangs, `timeout` stops both the script and the nodes that it has started.
     let mut shell = Command::new("timeout");
     shell.args(["120", "bash", "-c", &script]).current_dir(directory.path()).env("PATH", path);
@@ -60,7 +59,7 @@ async fn the_commands_of_the_tutorial_work() {
     // substrings instead of whole lines.
     let mut rest = &*output;
     for expected in code_blocks("output").into_iter().flat_map(str::lines) {
-        let found = rest.split_once(&expected.replace("127.0.0.1", &address));
+        let found = rest.split_once(&expected.replace("127.0.0.", &network));
         rest = found.unwrap_or_else(|| panic!("missing: {expected:?}\n{output}\n{errors}")).1;
     }
 }

@@ -6,8 +6,8 @@
 //! ```
 //! In format 3, the records are compressed: `their length u64 | savings u64 | zstd frame`. The *savings* are the bytes
 //! that compression saved in all earlier objects of the chain. So the listing and two headers give the uncompressed
-//! size of any range of objects. Format 4 has the same layout, and holds entries of cluster version 7, which older
-//! releases would replay to another state and so report as corrupt.
+//! size of any range of objects. Formats 4 and 5 have the same layout, and hold entries of cluster versions 7 and 8, which
+//! older releases would replay to another state and so report as corrupt.
 //!
 //! Format 1 has no `bounds`, which encodes a `TimeBounds`. Its first two fields are the range of plausible entry
 //! timestamps. The last two are the *mark*: the wall-clock time and cluster time at which the log was seen to have no
@@ -28,12 +28,12 @@ use super::target::Target;
 use crate::backup::compression::{Decompressor, compress};
 use crate::config::RequestLimits;
 use crate::store::journal::{self, HistoryPoint, Record, Segment};
-use crate::store::{VERSION_6, VERSION_7, timestamps_of};
+use crate::store::{VERSION_6, VERSION_7, VERSION_8, timestamps_of};
 
 const MAGIC: &[u8] = b"kvd log";
 const HASH_BYTES: usize = 16;
 const TIME_BOUNDS_BYTES: usize = 32;
-const NEWEST_FORMAT: u8 = 4;
+const NEWEST_FORMAT: u8 = 5;
 const COMPRESSED_FORMATS: RangeInclusive<u8> = 3..=NEWEST_FORMAT;
 const COMPRESSED_HEAD_BYTES: usize = MAGIC.len() + 1 + TIME_BOUNDS_BYTES + 16;
 
@@ -134,7 +134,8 @@ const fn format_for(cluster_version: u32) -> u8 {
     match cluster_version {
         ..VERSION_6 => 2,
         VERSION_6 => 3,
-        VERSION_7.. => 4,
+        VERSION_7 => 4,
+        VERSION_8.. => 5,
     }
 }
 

@@ -9,12 +9,13 @@
 //! ```
 //! etcd can verify only bcrypt hashes. A PBKDF2 hash is stored as `$pbkdf2-sha256$ITERATIONS$SALT$HASH`, which matches no
 //! password in etcd. Unless the password is changed there, it works again after migrating back to `kvd`.
+//! So do a user's certificates, whose login id is in a field that etcd ignores.
 
 use std::io;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use kv_client::command::{PasswordHash, Permission, ROOT};
+use kv_client::command::{CertificateLogin, PasswordHash, Permission, ROOT};
 use kv_client::etcd::authpb::{self, permission::Type};
 use prost::Message;
 
@@ -33,6 +34,27 @@ pub(crate) struct User {
     pub(crate) roles: Vec<String>,
     #[prost(message, optional, tag = "4")]
     pub(crate) options: Option<authpb::UserAddOptions>,
+    #[prost(message, optional, tag = "7101")]
+    pub(crate) certificates: Option<Login>,
+}
+
+/// A [`CertificateLogin`].
+#[derive(Message)]
+pub(crate) struct Login {
+    #[prost(bytes = "vec", tag = "1")]
+    id: Vec<u8>,
+    #[prost(string, tag = "2")]
+    authority: String,
+}
+
+impl Login {
+    fn new(login: &CertificateLogin) -> Self {
+        Self { id: login.id.to_le_bytes().into(), authority: login.authority.clone() }
+    }
+
+    pub(crate) fn into_record(self) -> Option<CertificateLogin> {
+        Some(CertificateLogin::new(u128::from_le_bytes(self.id.try_into().ok()?), self.authority))
+    }
 }
 
 #[derive(Message)]
@@ -60,6 +82,7 @@ pub(super) fn write(
             hash: password.map(encode_password).unwrap_or_default().into(),
             roles: roles.iter().cloned().collect(),
             options: Some(authpb::UserAddOptions { no_password: password.is_none() }),
+            certificates: access.certificates().get(name).map(Login::new),
         };
         writer.put(&user.name, &user.encode_to_vec())?;
     }

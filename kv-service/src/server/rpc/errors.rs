@@ -180,6 +180,14 @@ pub(crate) fn invalid_token() -> Status {
     Status::new(Code::Unauthenticated, "etcdserver: invalid auth token")
 }
 
+/// The error for a certificate that the cluster has issued to a user who has since been deleted.
+pub(crate) fn revoked_certificate() -> Status {
+    Status::new(Code::PermissionDenied, REVOKED_CERTIFICATE)
+}
+
+pub(crate) const REVOKED_CERTIFICATE: &str =
+    "the user to whom this certificate was issued has been deleted: get a new one with kvctl user add --cert";
+
 pub(crate) fn failed_precondition(text: &'static str) -> Status {
     Status::new(Code::FailedPrecondition, text)
 }

@@ -10,6 +10,7 @@ use kv_client::protocol::{Credentials, Refusal};
 
 use super::body::Incoming;
 use super::framing::is_websocket;
+use super::policy::Claim;
 use super::responses::{Outgoing, text};
 use super::status::{Code, Status};
 use super::{Api, Scope, errors};
@@ -66,9 +67,25 @@ impl Api {
         token(headers).is_some_and(|token| user_of(&self.service.access(), token_text(token)).is_some())
     }
 
-    /// The user name from the client certificate, used for requests without a token.
-    pub(crate) fn certificate_user(&self) -> Option<&str> {
-        self.policy.certificate_user(&self.connection)
+    /// What the client certificate says, for requests without a token.
+    pub(crate) fn certificate(&self) -> Option<Claim<'_>> {
+        self.policy.certificate(&self.connection)
+    }
+
+    pub(crate) fn certificate_user(&self, access: &Access) -> Option<UserId> {
+        let Claim { name, login_id } = self.certificate()?;
+        access.certificate_user(name, login_id)
+    }
+
+    /// Like [`certificate_user`](Self::certificate_user), but also knows a certificate that was issued a moment ago.
+    ///
+    /// # Errors
+    /// The node cannot tell now.
+    pub(crate) async fn confirmed_certificate_user(&self) -> Result<Option<UserId>, Refusal> {
+        match self.certificate() {
+            Some(Claim { name, login_id: Some(id) }) => self.service.log_in_by_certificate(name, id).await,
+            _ => Ok(self.certificate_user(&self.service.access())),
+        }
     }
 
     /// Returns a copy of this `Api` for a page that needs no login.
@@ -94,26 +111,38 @@ impl Api {
             return Ok(Arc::new(Self { partial_request_use: Use::Anonymous, ..Self::clone(&self) }));
         }
         let Some(token) = token(headers) else {
-            let has_certificate =
-                self.policy.config.has_certificate_users && self.connection.has_certificate();
-            let path = grpc_path.filter(|_| has_certificate).ok_or_else(errors::no_user)?;
-            return match self.certificate_user().and_then(|name| access.find(name)) {
-                Some((user, _)) => Ok(self.for_user(user)),
-                // The node may not have its users yet, and clients treat a denial as final.
-                None if access.awaits_secret() => Err(errors::login_ended()),
-                None if GUEST_CALLS.contains(&path) => {
-                    Ok(Arc::new(Self { user: UserId::CLUSTER, is_guest: true, ..Self::clone(&self) }))
-                }
-                None if path == KEEP_ALIVE => Ok(Arc::new(Self { is_guest: true, ..Self::clone(&self) })),
-                None => {
-                    self.client.log_denial(UserId::NONE, "certificate without a user", None);
-                    Err(errors::access(AccessError::Denied))
-                }
-            };
+            return self.authenticate_certificate(&access, grpc_path);
         };
         let (user, in_use) =
             self.policy.tokens.accept(&access, token_text(token)).ok_or_else(errors::invalid_token)?;
         Ok(Arc::new(Self { user, secret: access.secret().copied(), _token: in_use, ..Self::clone(&self) }))
+    }
+
+    /// As in etcd, a certificate from elsewhere counts only for gRPC.
+    fn authenticate_certificate(
+        &self,
+        access: &Access,
+        grpc_path: Option<&str>,
+    ) -> Result<Arc<Self>, Status> {
+        if self.certificate().is_some_and(|claim| claim.login_id.is_some()) {
+            let user = self.certificate_user(access).ok_or_else(errors::revoked_certificate)?;
+            return Ok(self.for_user(user));
+        }
+        let has_certificate = self.policy.config.has_certificate_users && self.connection.has_certificate();
+        let path = grpc_path.filter(|_| has_certificate).ok_or_else(errors::no_user)?;
+        match self.certificate_user(access) {
+            Some(user) => Ok(self.for_user(user)),
+            // The node may not have its users yet, and clients treat a denial as final.
+            None if access.awaits_secret() => Err(errors::login_ended()),
+            None if GUEST_CALLS.contains(&path) => {
+                Ok(Arc::new(Self { user: UserId::CLUSTER, is_guest: true, ..self.clone() }))
+            }
+            None if path == KEEP_ALIVE => Ok(Arc::new(Self { is_guest: true, ..self.clone() })),
+            None => {
+                self.client.log_denial(UserId::NONE, "certificate without a user", None);
+                Err(errors::access(AccessError::Denied))
+            }
+        }
     }
 
     /// Like [`authenticate`](Self::authenticate), for a plain HTTP request with Basic authentication.
@@ -140,7 +169,7 @@ impl Api {
                     }
                 }
             }
-        } else if let Some((user, _)) = self.certificate_user().and_then(|name| access.find(name)) {
+        } else if let Ok(Some(user)) = self.confirmed_certificate_user().await {
             return Ok(self.for_user(user));
         }
         let mut response = text(
@@ -189,7 +218,7 @@ impl Api {
         self.user == UserId::NONE
             && !self.is_guest
             && self.partial_request_use != Use::Anonymous
-            && self.certificate_user().is_some()
+            && self.certificate().is_some()
     }
 
     /// Converts a refusal to the etcd error for this call.

@@ -1,6 +1,7 @@
 //! Which clients the port admits: allowed hosts, CORS origins, certificate users and token expiry.
 
 use hyper::header::{HOST, HeaderMap, HeaderValue, ORIGIN};
+use kv_client::internal::authority::login_id;
 use kv_client::internal::browsing::TOOL_HEADER;
 use raft_net::connector::Access;
 use raft_net::internal::without_port;
@@ -9,6 +10,14 @@ use super::tokens::Tokens;
 use crate::config::PolicyConfig;
 
 const WILDCARD: &str = "*";
+
+/// The user that a verified certificate names.
+#[derive(Clone, Copy)]
+pub(crate) struct Claim<'a> {
+    pub(crate) name: &'a str,
+    /// `None` unless the cluster has issued the certificate.
+    pub(crate) login_id: Option<u128>,
+}
 
 #[derive(Default)]
 pub(crate) struct Policy {
@@ -22,9 +31,10 @@ impl Policy {
         Self { config, tokens }
     }
 
-    /// The client certificate's common name, if certificate authentication is enabled.
-    pub(crate) fn certificate_user<'a>(&self, connection: &'a Access) -> Option<&'a str> {
-        connection.common_name().filter(|_| self.config.has_certificate_users)
+    /// Who the client's certificate says it is. One that the cluster has issued to a user needs no setting.
+    pub(crate) fn certificate<'a>(&self, connection: &'a Access) -> Option<Claim<'a>> {
+        let claim = Claim { name: connection.common_name()?, login_id: login_id(connection.uris()) };
+        (claim.login_id.is_some() || self.config.has_certificate_users).then_some(claim)
     }
 
     pub(crate) fn allows_host(&self, headers: &HeaderMap) -> bool {

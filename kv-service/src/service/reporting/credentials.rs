@@ -37,7 +37,8 @@ impl Service {
         // A node that awaits the secret may not have its users yet.
         let is_locked_out = !self.parts.config.has_certificate_users
             && !access.awaits_secret()
-            && access.needs_root_certificate();
+            && access.needs_root_certificate()
+            && self.parts.config.signer.load().is_err();
         is_locked_out.then(|| text.to_owned())
     }
 

@@ -3,6 +3,7 @@
 //! The service rejects unauthenticated requests early. Key permissions are checked by the store, because only the store
 //! knows the users and roles at each log entry.
 
+mod certificates;
 mod management;
 mod password;
 mod queue;
@@ -249,6 +250,8 @@ impl Service {
             Body::ChangeMembers { .. }
             | Body::MoveLeader { .. }
             | Body::ChangeAccess(_)
+            | Body::Certificates
+            | Body::SignCertificate { .. }
             | Body::Hash { .. } => access.rights(user)?.everything(),
             // The store checks these requests later. A check here could wrongly refuse a new user
             // whose log entry this node has not applied yet.

@@ -38,6 +38,13 @@ impl Access {
             if password.is_some() && *password != user.password {
                 revoked.push(format!("the old password of {name}"));
             }
+            if self
+                .certificates
+                .get(name)
+                .is_some_and(|old| later.certificate_user(name, Some(old.id)).is_none())
+            {
+                revoked.push(format!("the old certificates of {name}"));
+            }
             revoked.extend(roles.difference(&user.roles).map(|role| format!("the role {role} of {name}")));
         }
         for (role, permissions) in &self.roles {

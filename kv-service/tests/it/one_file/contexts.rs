@@ -14,13 +14,10 @@ async fn a_saved_context_reaches_only_its_prefix_and_can_be_saved_again() {
     site.as_root(add).await.succeeds();
     assert_eq!(site.read("pay.context"), saved);
 
-    // An interrupted run has left only the file.
-    site.as_root("user del pay").await.succeeds();
-    site.as_root(add).await.succeeds();
-    assert_eq!(site.kvctl("--context pay.context get pay/a").await.succeeds().out, "1");
-
     let hint = "user passwd --context prod/root.context";
-    site.as_root("user add pay --save lost.context").await.fails(1, &["its password is not known", hint]);
+    site.as_root("user add pay --role pay --save lost.context")
+        .await
+        .fails(1, &["its password is not known", hint]);
     assert!(!site.path("lost.context").exists());
     site.as_root("user add ann --save pay.context").await.fails(1, &["is the context of \"pay\""]);
     site.as_root("user add ann --prefix= --save ann.context").await.fails(2, &[]);
@@ -31,7 +28,6 @@ async fn a_saved_context_reaches_only_its_prefix_and_can_be_saved_again() {
     fs::write(site.path("new.context"), &edited).unwrap();
     site.as_root("user passwd pay --save new.context").await.fails(1, &["unchanged", "name a new file"]);
     assert_eq!(site.read("new.context"), edited);
-    site.as_root("user passwd pay --save pay.context").await.succeeds();
 }
 
 #[tokio::test]
@@ -39,7 +35,7 @@ async fn a_context_gets_neither_the_key_nor_an_earlier_users_access() {
     let site = Site::start(1).await;
     site.as_root("--tls-ca prod/kvd.toml user add pay --prefix pay/ --save pay.context").await.succeeds();
     assert!(!site.read("pay.context").contains("PRIVATE KEY"));
-    site.as_root("user add pay --prefix more/ --save pay.context").await.succeeds();
+    site.as_root("user add pay --prefix pay/ --prefix more/ --save pay.context").await.succeeds();
     site.kvctl("--context pay.context put more/a 1").await.succeeds();
     site.as_root("user del pay").await.succeeds();
     site.as_root("user add pay --prefix new/ --save new.context").await.fails(1, &["other permissions"]);

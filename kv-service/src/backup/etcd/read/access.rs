@@ -1,12 +1,14 @@
 //! Reads the users and roles in an etcd snapshot.
 
+use std::collections::BTreeMap;
+
 use kv_client::command::Permission;
 use kv_client::etcd::authpb::{self, permission::Type};
 use prost::Message;
 
 use super::bbolt::Database;
 use super::{corrupt, decode_counter};
-use crate::backup::etcd::access::{Role, User, decode_password};
+use crate::backup::etcd::access::{Login, Role, User, decode_password};
 use crate::backup::format::ReadError;
 use crate::store::{Access, bcrypt};
 
@@ -28,9 +30,10 @@ pub(super) fn read(database: &Database<'_>, warnings: &mut Vec<String>) -> Resul
         );
         Ok(())
     })?;
+    let mut logins = BTreeMap::new();
     database.scan("authUsers", |name, value| {
         let name = str::from_utf8(name).map_err(corrupt)?;
-        let User { hash, roles, options, .. } = User::decode(value).map_err(corrupt)?;
+        let User { hash, roles, options, certificates, .. } = User::decode(value).map_err(corrupt)?;
         let has_password = !hash.is_empty() && !options.is_some_and(|options| options.no_password);
         let password = decode_password(&hash).filter(|_| has_password);
         if has_password && password.is_none() {
@@ -41,8 +44,10 @@ pub(super) fn read(database: &Database<'_>, warnings: &mut Vec<String>) -> Resul
             ));
         }
         access.load_user(name, password, roles);
+        logins.extend(certificates.and_then(Login::into_record).map(|login| (name.to_owned(), login)));
         Ok(())
     })?;
+    access.set_certificates(logins);
     // The auth revision starts at 1 in etcd, but at 0 in kvd.
     access.finish_loading(enabled, revision.saturating_sub(1));
     Ok(access)

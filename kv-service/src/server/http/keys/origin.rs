@@ -23,8 +23,7 @@ impl Origin {
         let service = &api.service;
         let access = service.access();
         let needs_tls = service.parts().advertised.client.is_encrypted();
-        let certificate_user = api.certificate_user().and_then(|name| access.find(name));
-        let logs_in_by_certificate = needs_tls && certificate_user.is_some_and(|(user, _)| user == api.user);
+        let logs_in_by_certificate = needs_tls && api.certificate_user(&access) == Some(api.user);
         Some(Self {
             cluster_id: service.cluster_id()?.to_string(),
             endpoint: shell_bytes(service.local().client_address.as_bytes()),
