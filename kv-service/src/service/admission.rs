@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout_at};
 use super::Service;
 use super::isolation::budget::Share;
 use super::isolation::fairness::{Permit, Work};
-use super::isolation::role_limits::Unapplied;
+use super::isolation::role_limits::{Charge, Turn, Unapplied, needs_charge};
 use super::reply::Reply;
 use super::request::{Effect, Request, margin_before};
 use crate::limits::{
@@ -25,7 +25,7 @@ use crate::limits::{
     RESULT_RECORD_COST_BYTES,
 };
 use crate::memory::GrowthPermit;
-use crate::store::{MAX_UNPAGED_BYTES, Store};
+use crate::store::{MAX_UNPAGED_BYTES, RoleGauge, Store};
 
 /// The memory and permits that a write holds until its response is sent.
 #[derive(Default)]
@@ -33,8 +33,8 @@ pub(super) struct Admitted {
     pub(super) results: Option<Share>,
     /// The maximum size of whole results that the node has memory for.
     pub(super) result_bytes: Option<usize>,
-    /// The existing values that the write copies, if its user has limits.
-    pub(super) copied_bytes: u64,
+    /// What the write counts against its user's roles, if that depends on the store.
+    pub(super) charge: Option<Charge>,
     permits: Vec<Permit>,
 }
 
@@ -93,7 +93,8 @@ impl Service {
         let is_expensive = request.costs.returns_values
             || request.costs.reads_ranges
             || known_work(&request).next().is_some()
-            || self.deletion_may_not_fit(&request);
+            || self.deletion_may_not_fit(&request)
+            || self.roles_to_charge(&request).is_some();
         if is_expensive && request.is_change() {
             self.admit_write(request, reply)
         } else {
@@ -107,21 +108,41 @@ impl Service {
         request: &Request,
         reply: &Reply,
     ) -> Result<Option<Unapplied>, Refusal> {
-        if !matches!(request.body, Body::Write { .. }) || !request.is_change() || self.is_follower() {
-            return Ok(None);
-        }
-        let Some(roles) = self.parts.shared.activity.roles.of(request.context.caller.user) else {
-            return Ok(None);
-        };
+        let Some(roles) = self.limiting_roles(request) else { return Ok(None) };
         let now = Instant::now();
-        let admitted = self.role_accounts.admit(roles, request.charge(reply.copied_bytes()), now);
+        let admitted = self.role_accounts.admit(roles, request.role_growth(), reply.charge(), now);
         admitted.map(Some).inspect_err(|refusal| self.refusal_log.record(refusal, now))
     }
 
-    /// Whether a write's copies count towards a rate. They fill the history like written bytes.
-    fn counts_copies(&self, request: &Request) -> bool {
-        request.effect == Effect::Copies
-            && self.parts.shared.activity.roles.of(request.context.caller.user).is_some()
+    /// The roles whose limits this node enforces for a request.
+    fn limiting_roles(&self, request: &Request) -> Option<Arc<Vec<Arc<RoleGauge>>>> {
+        if !matches!(request.body, Body::Write { .. }) || !request.is_change() {
+            return None;
+        }
+        self.parts.shared.activity.roles.of(request.context.caller.user).filter(|_| !self.is_follower())
+    }
+
+    /// The limiting roles, if the write needs a [`Charge`].
+    fn roles_to_charge(&self, request: &Request) -> Option<Arc<Vec<Arc<RoleGauge>>>> {
+        self.limiting_roles(request).filter(|roles| needs_charge(roles, request.growth().is_some()))
+    }
+
+    /// Returns `None` if the write needs no [`Charge`].
+    async fn wait_for_turn(&self, request: &Request) -> Option<Turn> {
+        let roles = self.roles_to_charge(request)?;
+        if request.growth().is_none() {
+            return Some(Turn::default());
+        }
+        Some(self.role_accounts.turn(&roles, request.effect == Effect::Copies).await)
+    }
+
+    async fn charge(&self, request: &Request, turn: Turn) -> Result<Charge, Refusal> {
+        // A new leader may not have applied the grant of the write's lease yet, or of its user's permission.
+        if self.leader_term().is_ok_and(|term| !self.parts.shared.clock.is_anchored(term)) {
+            self.catch_up().await?;
+        }
+        let store = self.clone_store().await?;
+        Ok(Charge::new(turn, &store, request.context.caller.user, &request.command))
     }
 
     fn deletion_may_not_fit(&self, request: &Request) -> bool {
@@ -161,7 +182,7 @@ impl Service {
         if request.costs.reads_ranges
             || request.context.caller.wants_whole_results
             || self.deletion_may_not_fit(request)
-            || self.counts_copies(request)
+            || self.roles_to_charge(request).is_some()
         {
             return None;
         }
@@ -177,6 +198,8 @@ impl Service {
 
     async fn wait_for_admission(&self, request: &Request, reply: &Reply) -> Result<Admitted, Rejected> {
         self.check(request)?;
+        // The turn comes first, so that a role's queue holds no permits that other clients need.
+        let turn = self.wait_for_turn(request).await;
         if self.deletion_may_not_fit(request) {
             self.check_deletion(request).await?;
         }
@@ -201,13 +224,11 @@ impl Service {
         if caller.wants_whole_results && request.costs.returns_values {
             admitted.result_bytes = Some(self.result_size_limit(request).await?);
         }
-        if self.counts_copies(request)
-            && let Ok(Command::Transaction(transaction)) = Command::parse_wide(&request.command)
-        {
-            admitted.copied_bytes = self.clone_store().await?.copied_bytes(&transaction);
-        }
         for (work, size) in scan.into_iter().chain(known_work(request)) {
             admitted.permits.push(self.permits.acquire(&client.permits, work, size).await);
+        }
+        if let Some(turn) = turn {
+            admitted.charge = Some(self.charge(request, turn).await?);
         }
         Ok(admitted)
     }

@@ -3,5 +3,5 @@
 pub(super) mod backpressure;
 pub(super) mod budget;
 pub(super) mod fairness;
-pub(super) mod role_limits;
+pub(crate) mod role_limits;
 pub(super) mod role_refusals;

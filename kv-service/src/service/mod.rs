@@ -51,6 +51,7 @@ pub(crate) use isolation::backpressure::Backpressure;
 pub(crate) use isolation::budget::{Account, Budget, Share, Use, WindowGrant};
 use isolation::fairness::Permits;
 pub(crate) use isolation::fairness::{Permit, Work};
+pub(crate) use isolation::role_limits;
 pub(crate) use peers::query_status;
 pub(crate) use reply::{CallId, Reply, ReplySink, ServiceResponse};
 pub(crate) use reporting::availability::{Condition, Health};
@@ -101,7 +102,7 @@ pub(crate) struct Service {
     last_scan: LastScan,
     unreported_alarms: cluster::alarms::Unreported,
     admissions: Arc<Admissions>,
-    role_accounts: Arc<isolation::role_limits::RoleAccounts>,
+    role_accounts: Arc<role_limits::RoleAccounts>,
     refusal_log: isolation::role_refusals::RefusalLog,
     /// The random number generator for jitter and new member ids.
     rng: Mutex<Rng>,
@@ -338,13 +339,14 @@ impl Service {
             Body::RenewLease { lease } => self.renew_lease(lease, user, deadline, reply.in_task(share)),
             Body::Lease { lease, after } => self.show_lease(lease, after, user, reply.in_task(share)),
             Body::Leases { after } => self.list_leases(after, user, reply.in_task(share)),
+            Body::LeaseOwners { leases } => self.show_lease_owners(leases, user, reply.in_task(share)),
             Body::Hash { revision } => {
                 let read = Read::new(ReadTarget::Hash(revision), user, share, reply);
                 return self.read(read.with_consistency(Consistency::Serializable, 0));
             }
             Body::Status => {
                 let (service, reply) = (Arc::clone(self), reply.in_task(share));
-                spawn(async move { reply.send_when_ready(service.status_response()).await });
+                spawn(async move { reply.send_when_ready(service.status_response(user)).await });
             }
             Body::ChangeMembers { changes, force } => {
                 let request = MemberRequest::Members { changes, force };
@@ -355,6 +357,10 @@ impl Service {
                 self.change_password(current, new, user, reply.in_task(share))
             }
             Body::Access => self.show_access(user, reply.in_task(share)),
+            Body::Certificates => self.show_certificates(user, reply.in_task(share)),
+            Body::SignCertificate { user: name, public_key } => {
+                self.sign_certificate(name, public_key, user, reply.in_task(share))
+            }
             Body::RoleUsage => self.show_role_usage(user, reply.in_task(share)),
             Body::MoveLeader { to } => {
                 self.spawn_member_request(MemberRequest::Leader { to }, user, reply.in_task(share))

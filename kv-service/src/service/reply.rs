@@ -13,7 +13,7 @@ use super::admission::Admitted;
 use super::cancellation::Cancellation;
 use super::client::Client;
 use super::isolation::budget::{Share, Use};
-use super::isolation::role_limits::Unapplied;
+use super::isolation::role_limits::{Charge, Unapplied};
 use super::reporting::top::{Stage, Trace, WatchGuard};
 use super::request::{Request, timeout_refusal};
 use crate::limits::TASK_COST_BYTES;
@@ -152,9 +152,9 @@ impl Reply {
         self.admitted.as_ref()?.result_bytes
     }
 
-    /// See [`Admitted::copied_bytes`].
-    pub(super) fn copied_bytes(&self) -> u64 {
-        self.admitted.as_ref().map_or(0, |admitted| admitted.copied_bytes)
+    /// See [`Admitted::charge`].
+    pub(super) fn charge(&self) -> Option<&Charge> {
+        self.admitted.as_ref()?.charge.as_ref()
     }
 
     /// Charges the memory for `request` and its task until the reply is dropped.

@@ -13,11 +13,10 @@ use kv_client::protocol::{Body, Consistency, Reason, Refusal};
 use tokio::time::Instant;
 
 use super::isolation::budget::Share;
-use super::isolation::role_limits::Charge;
 use super::reporting::top::RequestKeys;
 use crate::limits::{CHANGE_COST_BYTES, MAX_FORWARD_MARGIN_TIME};
 use crate::node::proposals::Attempt;
-use crate::store::{AlarmCommand, KEY_OVERHEAD_BYTES, MAX_HEADER_BYTES, VERSION_3, VERSION_7};
+use crate::store::{AlarmCommand, KEY_OVERHEAD_BYTES, VERSION_3, VERSION_7};
 
 /// A request with a valid command, session tag or query.
 pub(crate) struct Request {
@@ -171,11 +170,10 @@ impl Request {
         }
     }
 
-    /// What a write counts towards the limits of its user's roles.
-    pub(super) fn charge(&self, copied_bytes: u64) -> Charge {
-        let bytes = self.command.len() as u64;
-        let growth = self.growth().map_or(0, |_| bytes + self.costs.operations.max(1) * KEY_OVERHEAD_BYTES);
-        Charge { log_bytes: MAX_HEADER_BYTES as u64 + bytes + copied_bytes, growth }
+    /// The most that a write can add to a role's size, whatever the store contains.
+    pub(super) fn role_growth(&self) -> u64 {
+        self.growth()
+            .map_or(0, |_| self.command.len() as u64 + self.costs.operations.max(1) * KEY_OVERHEAD_BYTES)
     }
 
     /// The refusal that the client receives if the request times out.

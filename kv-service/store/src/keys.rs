@@ -29,7 +29,7 @@ pub use browsing::{ChangeFilter, Changes, Level, LevelEntry, Revision};
 pub(super) use compaction::Horizon;
 pub use footprint::Footprint;
 use history::History;
-pub(super) use history::{Change, Draft};
+pub(super) use history::{CHANGE_OVERHEAD_BYTES, Change, Draft};
 pub use leases::{Lease, LeaseList};
 pub(super) use leases::{Leases, granter_id};
 pub use loading::Keep;

@@ -61,6 +61,7 @@ mod cost;
 mod deferral;
 mod entry;
 pub mod export;
+mod forecast;
 pub mod format_0;
 #[cfg(any(test, fuzzing, feature = "testing"))]
 pub mod fuzz;
@@ -68,6 +69,7 @@ mod hash;
 mod housekeeping;
 pub mod journal;
 mod keys;
+mod lease_owners;
 mod loaded;
 mod memory;
 mod new_cluster;
@@ -101,7 +103,7 @@ use raft_core::snapshot::SnapshotView;
 use raft_core::state_machine::{ApplyError, StateMachine};
 use raft_core::types::{EntryId, LogIndex};
 
-pub use access::{Access, Rights, SharedAccess};
+pub use access::{Access, Rights, SavedAccess, SharedAccess};
 pub use activity::Activity;
 pub use alarm_command::AlarmCommand;
 pub use alarms::{Alarm, AlarmKind, SharedAlarms};
@@ -110,9 +112,10 @@ pub use browsing::View;
 pub use builder::Builder;
 use content::{Content, changes_to_release, compacts, key_of_put, parse};
 pub use entry::{
-    Entry, MAX_HEADER_BYTES, VERSION_2, VERSION_3, VERSION_5, VERSION_6, VERSION_7, encode_header,
+    Entry, MAX_HEADER_BYTES, VERSION_2, VERSION_3, VERSION_5, VERSION_6, VERSION_7, VERSION_8, encode_header,
     non_transaction_command, set_tag, tag_of, timestamps_of,
 };
+pub use forecast::{HistoryGrowth, Purpose, RoleGrowth};
 pub use housekeeping::{Claim, Offer, Preloaded};
 pub use keys::prefetch::prefetch_values;
 pub use keys::{ChangeFilter, Changes, KEY_OVERHEAD_BYTES, Keep, Level, LevelEntry, Relocation, Revision};

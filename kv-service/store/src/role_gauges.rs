@@ -24,6 +24,12 @@ pub struct RoleGauge {
     pub used: AtomicU64,
 }
 
+impl RoleGauge {
+    pub fn is_full(&self) -> bool {
+        self.limits.bytes > 0 && self.used.load(Relaxed) >= self.limits.bytes
+    }
+}
+
 #[derive(Debug, Default)]
 pub struct RoleGauges {
     /// Lets a cluster without limits skip the locks.
@@ -48,7 +54,7 @@ struct Scheduled {
 }
 
 impl RoleGauges {
-    /// The roles whose limits apply to a user.
+    /// The roles whose limits apply to a user, sorted by name.
     pub fn of(&self, user: UserId) -> Option<Arc<Vec<Arc<RoleGauge>>>> {
         if !self.has_limits.load(Relaxed) {
             return None;

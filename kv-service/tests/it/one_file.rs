@@ -3,12 +3,19 @@
 #![expect(clippy::unwrap_used, reason = "the helpers fail the test that calls them")]
 
 mod authentication;
+mod certificate_logins;
 mod contexts;
 mod expiry;
 mod first_start;
+mod limits;
+mod names;
 mod neighbours;
+mod noticing;
+mod package;
+mod root_password;
 mod teams;
 mod under_load;
+mod users;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -1,58 +1,57 @@
 //! Enforces the limits of roles on the leader, before a write is proposed. A role can limit the bytes that it stores and
-//! the rate at which it writes. A write must be within the limits of all its user's roles. One that cannot grow the
-//! store, such as a delete, is always admitted, so that a full role can free space.
+//! the [rate] at which it writes. A write must be within the limits of all its user's roles. A full role may make any
+//! write that does not enlarge it, and has a small [reserve] for failing over.
 //!
 //! The leader does not know a role's exact size. Measuring every role after every batch is costly, so the figure in a
 //! [`RoleGauge`] may be old, and it never includes the writes that are still in flight. Each of these two errors gets
 //! half of the role's headroom. Suppose that the figure shows 400 bytes free. The store measures the role again once
 //! applied writes may have added 200, so the leader admits a write only while at most 200 more are in flight.
 //!
-//! Invariant (overshoot): under one leader, a role exceeds its size limit by at most one write, the last one admitted.
-//!
-//! The rate limit works like a debt. Each write adds the time that its bytes take at the permitted rate, and the debt
-//! shrinks as time passes. A role that owes more than [`BURST`] is refused.
+//! Invariant (overshoot): under one leader, a role exceeds its size limit by at most one write and the reserve.
+
+mod charge;
+mod rate;
+mod reserve;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 
 use kv_client::protocol::Refusal;
 use parking_lot::Mutex;
+use smallvec::SmallVec;
+use tokio::sync::RwLock;
 use tokio::time::Instant;
 
 use super::role_refusals::RoleRefusals;
 use crate::service::Service;
 use crate::store::RoleGauge;
-
-/// A role that has been idle may write this much of its rate at once.
-const BURST: Duration = Duration::from_secs(1);
+pub(crate) use charge::{Charge, Turn, needs_charge};
+use rate::Debt;
+use reserve::Reserve;
 
 /// What the leader has admitted for each role. Keyed by name, so that it outlasts a change of the rules.
 #[derive(Debug, Default)]
-pub(in crate::service) struct RoleAccounts(Mutex<foldhash::HashMap<String, Account>>);
+pub(crate) struct RoleAccounts(Mutex<foldhash::HashMap<String, Account>>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Account {
-    /// The bytes of the admitted writes that have no outcome yet.
-    unapplied: u64,
-    /// When the role will be out of debt, unless it writes more.
-    paid_at: Instant,
-    /// The rate for which `paid_at` was computed, in bytes per second. 0 is unlimited, and a new rate cancels the debt.
-    rate: u64,
+    balance: Balance,
+    /// Hands out the role's [`Turn`]s, in the order of arrival.
+    queue: Arc<RwLock<()>>,
 }
 
-/// The size of a write.
-#[derive(Clone, Copy)]
-pub(in crate::service) struct Charge {
-    /// The bytes that count against a rate limit.
-    pub(in crate::service) log_bytes: u64,
-    /// The most that the write can add to a role's size.
-    pub(in crate::service) growth: u64,
+#[derive(Clone, Copy, Debug, Default)]
+struct Balance {
+    /// The bytes of the admitted writes that have no outcome yet.
+    unapplied: u64,
+    /// `None` if the role has no rate.
+    debt: Option<Debt>,
+    reserve: Reserve,
 }
 
 /// Counts a write as unapplied until it is dropped.
-pub(in crate::service) struct Unapplied {
+pub(crate) struct Unapplied {
     accounts: Arc<RoleAccounts>,
     roles: Arc<Vec<Arc<RoleGauge>>>,
     growth: u64,
@@ -67,67 +66,69 @@ impl Service {
 }
 
 impl RoleAccounts {
-    /// Charges a write to all of `roles`, or to none if one of them refuses it.
+    /// Charges a write to all of `roles`, or to none if one of them refuses it. `growth` is the most that the write can
+    /// add to a role's size, whatever the store contains.
     ///
     /// # Errors
-    /// A role is over a limit. [`Refusal::Busy`] means that its writes in flight might fill it, so a retry may succeed.
-    pub(in crate::service) fn admit(
+    /// A role is over a limit. [`Refusal::Busy`] means that a retry may succeed: the role's writes in flight might fill
+    /// it, or the write has come to need a charge since it was prepared.
+    pub(crate) fn admit(
         self: &Arc<Self>,
         roles: Arc<Vec<Arc<RoleGauge>>>,
-        charge: Charge,
+        growth: u64,
+        charge: Option<&Charge>,
         now: Instant,
     ) -> Result<Unapplied, Refusal> {
         let mut accounts = self.0.lock();
+        let mut balances = SmallVec::<Balance, 2>::new();
         for gauge in roles.iter() {
             if !accounts.contains_key(&gauge.role) {
-                accounts.insert(gauge.role.clone(), Account { unapplied: 0, paid_at: now, rate: 0 });
+                accounts.insert(gauge.role.clone(), Account::default());
             }
-            let account = accounts.get_mut(&gauge.role).expect("the account was just added");
-            if account.rate != gauge.limits.write_rate {
-                account.rate = gauge.limits.write_rate;
-                account.paid_at = now;
-            }
-            if charge.growth > 0 {
-                account.check(gauge, now)?;
-            }
+            let mut balance = accounts[&gauge.role].balance;
+            balance.add_growth(gauge, growth, charge)?;
+            balance.add_debt(gauge, charge, now)?;
+            balances.push(balance);
         }
-        for gauge in roles.iter() {
-            accounts.get_mut(&gauge.role).expect("accounts are never removed").add(charge, now);
+        for (gauge, balance) in roles.iter().zip(balances) {
+            accounts.get_mut(&gauge.role).expect("accounts are never removed").balance = balance;
         }
-        Ok(Unapplied { accounts: Arc::clone(self), roles, growth: charge.growth })
+        Ok(Unapplied { accounts: Arc::clone(self), roles, growth })
     }
 }
 
-impl Account {
-    fn check(&self, gauge: &RoleGauge, now: Instant) -> Result<(), Refusal> {
+impl Balance {
+    fn add_growth(&mut self, gauge: &RoleGauge, growth: u64, charge: Option<&Charge>) -> Result<(), Refusal> {
         let limit = gauge.limits.bytes;
         let used = gauge.used.load(Relaxed);
-        if limit > 0 && used >= limit {
-            return Err(Refusal::RoleFull { role: gauge.role.clone(), used, limit });
+        let is_limited = limit > 0 && growth > 0;
+        if is_limited && used >= limit {
+            let measured = charge.and_then(|charge| charge.growth.get(&gauge.role)).ok_or(Refusal::Busy)?;
+            let reserve = measured.and_then(|measured| self.reserve.after(measured));
+            self.reserve =
+                reserve.ok_or_else(|| Refusal::RoleFull { role: gauge.role.clone(), used, limit })?;
+        } else if is_limited {
+            // Enforces invariant `overshoot`.
+            if self.unapplied > (limit - used) / 2 {
+                return Err(Refusal::Busy);
+            }
+            self.reserve = Reserve::default();
         }
-        let rate = gauge.limits.write_rate;
-        let debt = self.paid_at.saturating_duration_since(now);
-        if rate > 0 && debt > BURST {
-            let used = (debt.as_secs_f64() * rate as f64) as u64;
-            return Err(Refusal::RoleTooFast { role: gauge.role.clone(), used, limit: rate });
-        }
-        // Enforces invariant `overshoot`.
-        if limit > 0 && self.unapplied > (limit - used) / 2 {
-            return Err(Refusal::Busy);
-        }
+        self.unapplied += growth;
         Ok(())
     }
 
-    fn add(&mut self, charge: Charge, now: Instant) {
-        self.unapplied += charge.growth;
-        if self.rate == 0 {
-            return;
+    fn add_debt(&mut self, gauge: &RoleGauge, charge: Option<&Charge>, now: Instant) -> Result<(), Refusal> {
+        let rate = gauge.limits.write_rate;
+        if rate == 0 {
+            self.debt = None;
+            return Ok(());
         }
-        let paid_at =
-            self.paid_at.max(now) + Duration::from_secs_f64(charge.log_bytes as f64 / self.rate as f64);
-        // Deletes are never refused, so their debt is capped. Otherwise a cleanup could block the role for hours.
-        self.paid_at =
-            if charge.growth > 0 { paid_at } else { paid_at.min(self.paid_at.max(now + 2 * BURST)) };
+        let cost = charge.ok_or(Refusal::Busy)?.cost;
+        // A new rate cancels the debt.
+        let debt = self.debt.filter(|debt| debt.rate == rate).unwrap_or_else(|| Debt::new(rate, now));
+        self.debt = Some(debt.after(cost, &gauge.role, now)?);
+        Ok(())
     }
 }
 
@@ -135,19 +136,19 @@ impl Drop for Unapplied {
     fn drop(&mut self) {
         let mut accounts = self.accounts.0.lock();
         for gauge in self.roles.iter() {
-            accounts.get_mut(&gauge.role).expect("accounts are never removed").unapplied -= self.growth;
+            let account = accounts.get_mut(&gauge.role).expect("accounts are never removed");
+            account.balance.unapplied -= self.growth;
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use kv_client::command::RoleLimits;
+    use futures_util::FutureExt;
+    use kv_client::command::{Command, RoleLimits, UserId};
 
     use super::*;
-
-    const PUT: Charge = Charge { log_bytes: 100, growth: 100 };
-    const DELETE: Charge = Charge { log_bytes: 100, growth: 0 };
+    use crate::store::Store;
 
     fn role(name: &str, used: u64, bytes: u64, write_rate: u64) -> Arc<RoleGauge> {
         let mut limits = RoleLimits::default();
@@ -156,33 +157,35 @@ mod tests {
         Arc::new(RoleGauge { role: name.to_owned(), limits, used: used.into() })
     }
 
-    #[test]
-    fn any_full_role_refuses_only_growth_and_unapplied_writes_take_half_the_headroom() {
-        let (accounts, now) = (Arc::<RoleAccounts>::default(), Instant::now());
-        let roomy = role("roomy", 600, 1000, 0);
-        let both = Arc::new(vec![Arc::clone(&roomy), role("full", 10, 10, 0)]);
-        let refusal = Refusal::RoleFull { role: "full".to_owned(), used: 10, limit: 10 };
-        assert_eq!(accounts.admit(Arc::clone(&both), PUT, now).err(), Some(refusal));
-        assert!(accounts.admit(both, DELETE, now).is_ok());
+    /// Admits the grant of a long lease.
+    fn grant(accounts: &Arc<RoleAccounts>, roles: Vec<Arc<RoleGauge>>) -> Result<Unapplied, Refusal> {
+        let mut command = Vec::new();
+        Command::GrantLease { lease: 1, ttl_ms: 3_600_000 }.encode(&mut command).unwrap();
+        let turn = accounts.turn(&roles, false).now_or_never().unwrap();
+        let charge = Charge::new(turn, &Store::new(), UserId::CLUSTER, &command);
+        accounts.admit(Arc::new(roles), 100, Some(&charge), Instant::now())
+    }
 
-        let admit = || accounts.admit(Arc::new(vec![Arc::clone(&roomy)]), PUT, now);
+    #[tokio::test(start_paused = true)]
+    async fn any_full_role_refuses_only_growth_and_unapplied_writes_take_half_the_headroom() {
+        let accounts = Arc::<RoleAccounts>::default();
+        let roomy = role("roomy", 600, 1000, 0);
+        let both = vec![Arc::clone(&roomy), role("full", 10, 10, 0)];
+        let refusal = Refusal::RoleFull { role: "full".to_owned(), used: 10, limit: 10 };
+        assert_eq!(grant(&accounts, both.clone()).err(), Some(refusal));
+        assert!(accounts.admit(Arc::new(both), 0, None, Instant::now()).is_ok());
+
+        let admit = || grant(&accounts, vec![Arc::clone(&roomy)]);
         let unapplied = Vec::from_iter((0..10).filter_map(|_| admit().ok()));
         assert_eq!((unapplied.len(), admit().err()), (3, Some(Refusal::Busy)));
         drop(unapplied);
         assert!(admit().is_ok());
     }
 
-    #[test]
-    fn the_rate_allows_a_burst_and_a_new_rate_forgives_the_debt() {
-        let (accounts, start) = (Arc::<RoleAccounts>::default(), Instant::now());
-        let admitted = |rate, charge, seconds| {
-            let now = start + Duration::from_secs(seconds);
-            (0..1000)
-                .filter(|_| accounts.admit(Arc::new(vec![role("pay", 0, 0, rate)]), charge, now).is_ok())
-                .count()
-        };
-        assert_eq!([0, 1, 9].map(|seconds| admitted(800, PUT, seconds)), [9, 8, 9]);
-        assert_eq!((admitted(800, DELETE, 20), admitted(800, PUT, 20), admitted(800, PUT, 22)), (1000, 0, 9));
-        assert_eq!((admitted(1, PUT, 30), admitted(1, PUT, 40), admitted(800, PUT, 41)), (1, 0, 9));
+    #[tokio::test(start_paused = true)]
+    async fn a_new_rate_forgives_the_debt() {
+        let accounts = Arc::<RoleAccounts>::default();
+        let admitted = [1, 1, 2].map(|rate| grant(&accounts, vec![role("pay", 0, 0, rate)]).is_ok());
+        assert_eq!(admitted, [true, false, true]);
     }
 }

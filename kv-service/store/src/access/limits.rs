@@ -30,6 +30,19 @@ impl Scope {
         self.granters.iter().map(|granter| keys.leases.granted_by(*granter)).sum()
     }
 
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        self.ranges.iter().any(|(start, end)| KeyRange { start, end }.contains(key))
+    }
+
+    /// The quota that the keys in `ranges` use. Ignores a range that reaches beyond the scope.
+    pub(crate) fn bytes_in(&self, keys: &Keys, mut ranges: Vec<KeyRange<'_>>) -> u64 {
+        ranges.retain(|range| {
+            let ends_by = |end: &[u8]| end.is_empty() || (!range.end.is_empty() && range.end <= end);
+            self.ranges.iter().any(|(start, end)| **start <= *range.start && ends_by(end))
+        });
+        readable::merge(ranges).into_iter().map(|range| keys.quota_used_in(range)).sum()
+    }
+
     /// See [`RoleUsage::bytes`]. Takes O(log n) for each range and user.
     pub(crate) fn bytes(&self, keys: &Keys) -> u64 {
         let ranges = self.ranges.iter().map(|(start, end)| keys.quota_used_in(KeyRange { start, end }));

@@ -17,7 +17,7 @@ use super::queue::Queue;
 use super::version::Version;
 
 /// Estimated memory overhead per change, in bytes, excluding its key and old value.
-const CHANGE_OVERHEAD_BYTES: u64 = 128;
+pub(crate) const CHANGE_OVERHEAD_BYTES: u64 = 128;
 
 /// A position before all changes.
 pub(super) const NO_POSITION: u64 = 0;

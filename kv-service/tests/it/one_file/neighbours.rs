@@ -24,7 +24,7 @@ const FAILED_PRECONDITION: u16 = 9;
 type Watch = Call<WatchRequest, WatchResponse>;
 
 impl Site {
-    async fn grpc(&self, team: &str, at: usize) -> Grpc {
+    pub(super) async fn grpc(&self, team: &str, at: usize) -> Grpc {
         let tls = Tls::load(TlsFiles { authority: self.path("prod/ca.pem"), identity: None }).unwrap();
         let connector = TlsConnector::new(TcpConnector, Arc::new(tls));
         let grpc = Grpc::connect(&connector, &self.nodes[at].client).await.unwrap();

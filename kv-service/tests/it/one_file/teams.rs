@@ -5,14 +5,14 @@ use serde_json::Value;
 
 use super::*;
 
-async fn start_with_pay() -> Site {
+pub(super) async fn start_with_pay() -> Site {
     let site = Site::start(1).await;
     site.as_root("user add pay --prefix pay/ --save pay.context").await.succeeds();
     site
 }
 
 impl Site {
-    async fn as_pay(&self, arguments: &str) -> CommandOutput {
+    pub(super) async fn as_pay(&self, arguments: &str) -> CommandOutput {
         self.kvctl(&format!("--context pay.context {arguments}")).await
     }
 }
@@ -22,7 +22,7 @@ fn json_lines(output: CommandOutput) -> Vec<Value> {
 }
 
 #[tokio::test]
-async fn a_full_role_can_only_read_and_delete_even_after_a_restore() {
+async fn a_full_role_cannot_add_data_even_after_a_restore() {
     let mut site = start_with_pay().await;
     site.as_root("role limit pay --write-rate 1MiB").await.succeeds();
     site.as_root("role limit pay --bytes 300").await.succeeds();
