@@ -38,6 +38,8 @@ pub(crate) struct Bug {
     pub(crate) explore_args: Option<Vec<String>>,
     /// Limits the full-node simulation to scenarios whose name contains this string. Empty means all.
     pub(crate) scenario: String,
+    /// Selects the unit tests of kv-service that must detect the bug, instead of the full-node simulation.
+    pub(crate) test: Option<String>,
     pub(crate) edits: Vec<Edit>,
 }
 
@@ -139,6 +141,8 @@ impl Parser<'_> {
             bug.explore_args = Some(explore_args.split_whitespace().map(str::to_owned).collect());
         } else if let Some(scenario) = line.strip_prefix("scenario ") {
             scenario.clone_into(&mut bug.scenario);
+        } else if let Some(test) = line.strip_prefix("test ") {
+            bug.test = Some(test.to_owned());
         } else {
             line.clone_into(&mut bug.rule);
         }

@@ -9,6 +9,8 @@
 //! range of seeds to repeat, for example `42..43`.
 
 mod commands;
+mod initial_root;
+mod limits;
 mod lock;
 mod oracle;
 mod server;
@@ -136,6 +138,28 @@ pub(crate) fn on_all_cores(seeds: Range<u64>, run: impl Fn(u64) -> ControlFlow<(
             scope.spawn(work);
         }
     });
+}
+
+/// A rule that a run has broken.
+#[derive(Debug)]
+struct Broken {
+    rule: &'static str,
+    detail: String,
+}
+
+fn require(rule: &'static str, holds: bool, detail: impl FnOnce() -> String) -> Result<(), Broken> {
+    if holds { Ok(()) } else { Err(Broken { rule, detail: detail() }) }
+}
+
+/// Runs the seeds in order, and panics at the first that breaks a rule.
+fn check_seeds(default_count: u64, run: impl Fn(u64) -> Result<(), Broken>) {
+    for (seed, count) in seeds(default_count).zip(1_u64..) {
+        if let Err(Broken { rule, detail }) = run(seed) {
+            // `cargo xtask bugs` reads this line.
+            println!("\n{rule} after {count} seeds");
+            panic!("{detail}\nrepeat it with KV_SEEDS={seed}..{}", seed + 1);
+        }
+    }
 }
 
 /// Simulates one cluster. Returns how many writes the store refused because the writer had lost the lock.

@@ -118,7 +118,7 @@ impl SeededBuild {
         let mut command = self.program(if is_service { "kv_service" } else { "sim" }, planted);
         match is_service {
             true => command
-                .args(["whole_nodes_keep", "--include-ignored"])
+                .args([planted.bug.test.as_deref().unwrap_or("whole_nodes_keep"), "--include-ignored"])
                 .env("KV_SEEDS", format!("{start}..{end}"))
                 .env("KV_SCENARIO", &planted.bug.scenario),
             false => command.args(["--seeds", &format!("{start}..{end}"), "--first-failure"]),
