@@ -271,9 +271,14 @@ mod tests {
         status.members = members.iter().map(member).collect();
         status.node_id = OTHER_ID.to_owned();
         let fitness = Fitness { last_term: 2, can_vote: true, is_usable: true, has_diverged: false };
-        let peer =
-            to_peer(&StatusMessage { status, fitness, watched_from: None, throttled_roles: [].into() })
-                .unwrap();
+        let peer = to_peer(&StatusMessage {
+            status,
+            fitness,
+            watched_from: None,
+            throttled_roles: [].into(),
+            old_certificates: [].into(),
+        })
+        .unwrap();
         check_peer(&peer, &report()).map(Alive::from)
     }
 
@@ -290,6 +295,7 @@ mod tests {
         status.log.last_index = last_index;
         StatusMessage {
             throttled_roles: [].into(),
+            old_certificates: [].into(),
             watched_from: None,
             status,
             fitness: Fitness { last_term, can_vote: is_usable, is_usable, has_diverged: false },
