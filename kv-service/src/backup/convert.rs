@@ -213,6 +213,18 @@ pub(crate) fn lost_limits(backup: &Backup) -> Option<String> {
     (!roles.is_empty()).then(|| format!("the limits of the roles {}", roles.join(", ")))
 }
 
+/// Warns that etcd ignores the login ids of certificates, if any user has one.
+pub(crate) fn certificate_warning(backup: &Backup) -> Option<String> {
+    let users = Vec::from_iter(backup.store.access().certificates().keys().map(|user| printable(user)));
+    (!users.is_empty()).then(|| {
+        format!(
+            "The certificates of {} need etcd's --client-cert-auth. etcd goes by the name alone, so it also accepts those \
+             of a deleted user whose name has returned.",
+            users.join(", ")
+        )
+    })
+}
+
 /// Explains how to restore a snapshot of `length` bytes in etcd, and what is lost in the conversion.
 fn restore_instructions(backup: &Backup, length: u64, has_root_password: bool) -> String {
     let quota = etcd_quota(length);
@@ -229,6 +241,7 @@ fn restore_instructions(backup: &Backup, length: u64, has_root_password: bool) -
         text += &format!("\n  the passwords of {}: set new ones with etcdctl user passwd", printable(&users));
     }
     text.extend(lost_limits(backup).map(|limits| format!("\n  {limits}")));
+    text.extend(certificate_warning(backup).map(|warning| format!("\n\n{warning}")));
     let revision = backup.store.stats().revision;
     if let Some(used) =
         backup.origin.as_ref().map(|origin| origin.floor.highest_used).filter(|used| *used > revision)

@@ -74,6 +74,7 @@ pub(crate) fn export(
     ];
     let lost_limits = data.as_ref().and_then(|data| convert::lost_limits(&data.backup));
     lines.extend(lost_limits.map(|limits| format!("etcd has no limits, so the rollback loses {limits}.")));
+    lines.extend(data.as_ref().and_then(|data| convert::certificate_warning(&data.backup)));
     lines.extend(data.into_iter().flat_map(|data| data.warnings));
     Ok(lines)
 }

@@ -84,6 +84,14 @@ async fn the_command_replaces_no_file_that_it_has_not_written() {
 }
 
 #[tokio::test]
+async fn a_trial_upgrade_refuses_a_certificate_before_it_adds_the_user() {
+    let mut site = Site::init(1).await;
+    site.start_node(0, "prod/kvd.toml --upgrade-trial");
+    site.as_root(ADD).await.fails(1, &["needs cluster version 8", "upgrade finish"]);
+    assert!(!site.as_root("user list").await.succeeds().out.contains("k8s"));
+}
+
+#[tokio::test]
 async fn a_rotation_names_each_certificate_until_it_is_replaced() {
     let mut site = Site::start(1).await;
     site.as_root(ADD).await.succeeds();
@@ -124,7 +132,9 @@ async fn certificates_survive_in_the_data_and_in_each_kind_of_backup() {
     let mut tar = site.command(Command::new("tar"), "--strip-components=1 -xzf");
     tar.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/certificates/version-8.tar.gz"));
     run(tar).await.succeeds();
-    site.kvd("snapshot convert backup.kvd etcd.db --to etcd").await.succeeds();
+    let CommandOutput { out, err, .. } =
+        site.kvd("snapshot convert backup.kvd etcd.db --to etcd").await.succeeds();
+    assert!((out + &err).contains("The certificates of k8s need etcd's --client-cert-auth"));
     for (at, source) in ["data", "backup.kvd", "continuous", "etcd.db"].into_iter().enumerate() {
         let host = site.add_machine();
         if source == "data" {

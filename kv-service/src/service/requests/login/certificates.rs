@@ -11,7 +11,7 @@ use subtle::ConstantTimeEq;
 
 use crate::service::Service;
 use crate::service::reply::Reply;
-use crate::store::Access;
+use crate::store::{Access, VERSION_8};
 
 /// The length of an uncompressed point on P-256.
 const PUBLIC_KEY_BYTES: usize = 65;
@@ -54,7 +54,12 @@ impl Service {
 
     pub(in crate::service) fn show_certificates(self: &Arc<Self>, caller: UserId, reply: Reply) {
         self.respond_to_root(caller, reply, async |service, access| {
-            let authority = service.with_authority(|authority| Ok(authority.name)).await;
+            let authority = match service.cluster_version() {
+                Some(found @ ..VERSION_8) => {
+                    Err(Refusal::NotSupportedYet { needed: VERSION_8, found }.to_string())
+                }
+                _ => service.with_authority(|authority| Ok(authority.name)).await,
+            };
             Ok(Some(Certificates::new(authority, access.certificates().clone())))
         });
     }
