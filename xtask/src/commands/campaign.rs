@@ -55,6 +55,8 @@ enum Step {
     Failover,
     /// Undo a namespace deletion under a real Kubernetes control plane
     Undo,
+    /// Run Kubernetes and Patroni as limited teams, through a CA rotation
+    Teams,
     /// Migrate and roll back aged etcd clusters
     Migration,
     /// Randomised: run the raft-core simulator
@@ -96,6 +98,7 @@ impl Step {
             Self::Migration => vec![xtask("test migration")],
             Self::Failover => vec![xtask("test failover")],
             Self::Undo => vec![xtask("test undo")],
+            Self::Teams => vec![xtask("test teams")],
             Self::Advisories => vec![".ci/deny advisories".to_owned()],
             Self::Features => vec![xtask("lint --feature-sets")],
             Self::Cargo => {

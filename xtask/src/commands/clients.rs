@@ -252,6 +252,15 @@ pub(crate) fn run_undo(bin_dir: &Path) -> Result<ExitCode> {
     command::status(test("undo/namespace_test.py").args(&bin_dirs).arg("--fill=100000"))
 }
 
+/// Follows the manual with a real API server and Patroni as limited teams, through a CA rotation and with full roles.
+pub(crate) fn run_teams(bin_dir: &Path) -> Result<ExitCode> {
+    let bin_dirs = [bin_dir.to_owned(), install("kubernetes")?, install("postgresql")?, install("python")?];
+    let inherited = env::var_os("PATH").unwrap_or_default();
+    let path = env::join_paths(bin_dirs.into_iter().chain(env::split_paths(&inherited)))?;
+    let mut test = script_command(Command::new("python3"), "deployments/teams_test.py");
+    command::status(test.env("PATH", path).arg("--logs").arg(workspace::target()?.join("teams")))
+}
+
 /// Runs real clients through the events in `only`, or through all events. Leader failures and migrations repeat
 /// `rounds` times.
 pub(crate) fn run_failover(bin_dir: &Path, rounds: u32, only: &[FailoverEvent]) -> Result<ExitCode> {

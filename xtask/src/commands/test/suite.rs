@@ -27,6 +27,8 @@ pub(super) enum Suite {
     Failover,
     /// Undoing the manual's accidents under a real Kubernetes control plane. Needs 15 minutes
     Undo,
+    /// Kubernetes and Patroni as limited teams, through a CA rotation. Needs user namespaces and 3 minutes
+    Teams,
     /// Preflights, migrations and rollbacks of aged etcd clusters. Needs 15 minutes
     Migration,
     /// The production setup, a migration and a rollback, in an emulated VM. Needs root, Docker and 20 minutes
@@ -132,7 +134,7 @@ impl SuiteArgs {
             matches!(suite, None | Some(Suite::Library | Suite::Installation | Suite::Packages));
         if self.bin_dir.is_some() && always_builds {
             return Err(
-                "--bin-dir needs the clients, upgrade, conformance, images, memory, failover, undo, migration or vm suite",
+                "--bin-dir needs the clients, upgrade, conformance, images, memory, failover, undo, teams, migration or vm suite",
             );
         }
         Ok(suite)
@@ -150,6 +152,7 @@ impl SuiteArgs {
                 clients::run_failover(&self.binaries()?, self.rounds.unwrap_or(FAILOVER_ROUNDS), &self.event)
             }
             Suite::Undo => clients::run_undo(&self.binaries()?),
+            Suite::Teams => clients::run_teams(&self.binaries()?),
             Suite::Vm => clients::run_vm(&self.binaries()?, self.part),
             Suite::Library => library::run(),
             Suite::Installation => clients::run_installation(),
@@ -180,10 +183,9 @@ mod tests {
     #[test]
     fn legacy_flags_select_their_suites() {
         // Skip the suites that never had a flag.
-        for suite in Suite::value_variants()
-            .iter()
-            .filter(|suite| !matches!(suite, Suite::Failover | Suite::Undo | Suite::Migration | Suite::Vm))
-        {
+        for suite in Suite::value_variants().iter().filter(|suite| {
+            !matches!(suite, Suite::Failover | Suite::Undo | Suite::Teams | Suite::Migration | Suite::Vm)
+        }) {
             let name = suite.to_possible_value().unwrap().get_name().to_owned();
             for line in [format!("--{name}"), name] {
                 assert_eq!(parse(&line).unwrap().suite.selected(), Ok(Some(*suite)), "{line}");
