@@ -213,7 +213,13 @@ impl Service {
             plaintext_urls: self.plaintext_urls(),
             ..self.node_status(&status, &observation)
         };
-        Some(StatusMessage { status, fitness, watched_from, throttled_roles: self.throttled_roles(), old_certificates: self.old_certificates() })
+        Some(StatusMessage {
+            status,
+            fitness,
+            watched_from,
+            throttled_roles: self.throttled_roles(),
+            old_certificates: self.old_certificates(),
+        })
     }
 
     fn plaintext_urls(&self) -> Vec<String> {
