@@ -28,7 +28,7 @@ use self::watch::poll::ConnectionPools;
 use crate::connection::deadline::Deadline;
 use crate::error::{Error, NoEndpoints, NodeError};
 use crate::options::Options;
-use crate::protocol::{Body, Member, NodeStatus, Welcome};
+use crate::protocol::{Body, Member, NodeStatus, Refusal, Welcome};
 use crate::response::ReadOptions;
 use crate::routing::attempts::Attempts;
 use crate::routing::cluster::Cluster;
@@ -64,7 +64,7 @@ pub struct Client {
     /// See [`for_bulk_transfer`](Self::for_bulk_transfer).
     is_bulk: bool,
     /// See [`paced`](Self::paced).
-    is_paced: bool,
+    on_rate_wait: Option<fn(&Refusal)>,
     read_options: ReadOptions,
 }
 
@@ -100,7 +100,7 @@ impl Client {
             revoking: tokio::sync::watch::Sender::new(()),
             deadline,
             is_bulk: false,
-            is_paced: false,
+            on_rate_wait: None,
             read_options: ReadOptions::default(),
         })
     }
@@ -121,10 +121,11 @@ impl Client {
     }
 
     /// Returns this client with writes that wait for the [write rate](crate::command::RoleLimits::write_rate) of the
-    /// user's roles instead of failing. The deadline starts again after each wait. Other clones are not affected.
+    /// user's roles instead of failing. `on_wait` gets the refusal before each wait, after which the deadline starts again.
+    /// Other clones are not affected.
     #[must_use]
-    pub const fn paced(mut self) -> Self {
-        self.is_paced = true;
+    pub const fn paced(mut self, on_wait: fn(&Refusal)) -> Self {
+        self.on_rate_wait = Some(on_wait);
         self
     }
 

@@ -137,9 +137,10 @@ impl Client {
         if self.cluster.should_reauthenticate(&failure.problem, &mut attempts.has_reauthenticated) {
             return Ok(());
         }
-        if self.is_paced
-            && let Problem::Refused(Refusal::RoleTooFast { used, limit, .. }) = failure.problem
+        if let Some(on_wait) = self.on_rate_wait
+            && let Problem::Refused(ref refusal @ Refusal::RoleTooFast { used, limit, .. }) = failure.problem
         {
+            on_wait(refusal);
             self.cluster.record_success(node, false);
             attempts.wait_for_rate(used, limit).await;
             return Ok(());

@@ -127,7 +127,7 @@ impl Client {
     /// Waits for a session and a free slot in its window, then starts a write.
     async fn begin_write(&self, attempts: &mut Attempts) -> Result<SessionWrite, Error> {
         let session = self.session(attempts).await?;
-        if self.is_paced {
+        if self.on_rate_wait.is_some() {
             // The oldest write in the window may be waiting for the rate. Otherwise, its own deadline ends this wait.
             let write = session.begin().await;
             attempts.restart();

@@ -12,6 +12,8 @@ use crate::command::CertificateLogin;
 pub struct Certificates {
     /// The name of the CA with which the node signs, or the reason why it cannot.
     pub authority: Result<String, String>,
+    /// During a rotation, the subject of the CA that it replaces.
+    pub predecessor: Option<String>,
     /// By user name.
     pub logins: BTreeMap<String, CertificateLogin>,
 }
@@ -19,8 +21,12 @@ pub struct Certificates {
 impl Certificates {
     /// Creates the response.
     #[must_use]
-    pub const fn new(authority: Result<String, String>, logins: BTreeMap<String, CertificateLogin>) -> Self {
-        Self { authority, logins }
+    pub const fn new(
+        authority: Result<String, String>,
+        predecessor: Option<String>,
+        logins: BTreeMap<String, CertificateLogin>,
+    ) -> Self {
+        Self { authority, predecessor, logins }
     }
 }
 

@@ -50,7 +50,7 @@ pub(super) fn reset_root(args: &ResetRootArgs) -> Outcome {
                 "the nodes do not have this CA's key: use the {CONFIG} that they run, which during a rotation is the new one"
             );
             let context = format!(
-                "cannot log in with the CA's key, which needs a quorum of 0.1.11 or later with this {CONFIG}"
+                "cannot log in with the CA's key (expected a quorum of nodes with the CA of this {CONFIG}, on 0.1.11 or later)"
             );
             return Err(error).context(context);
         }

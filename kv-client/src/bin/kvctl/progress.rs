@@ -1,6 +1,9 @@
 //! Progress bars, which are hidden if standard error is not a terminal.
 
-use indicatif::{ProgressBar, ProgressStyle};
+use std::sync::Once;
+
+use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
+use kv_client::protocol::Refusal;
 
 /// Creates a progress bar for `total` bytes, or a spinner if the total is unknown.
 pub(crate) fn bytes(total: Option<u64>) -> ProgressBar {
@@ -26,4 +29,18 @@ fn bar(total: Option<u64>, position: &str, length: &str) -> ProgressBar {
         None => (ProgressBar::new_spinner(), format!("{{spinner}} {position}, {{elapsed}} {{msg}}")),
     };
     bar.with_style(ProgressStyle::with_template(&template).expect("the template is well-formed"))
+}
+
+/// Says once why a command has slowed down, because it may wait far longer than `--timeout`.
+pub(crate) fn note_rate_wait(refusal: &Refusal) {
+    static NOTED: Once = Once::new();
+    let Refusal::RoleTooFast { role, used, limit } = refusal else { return };
+    NOTED.call_once(|| {
+        say!(
+            "note: waiting for the write rate of the role {role:?}, which is {}/s and {} ahead. Its other clients' writes \
+             may be refused meanwhile; root has no limit",
+            HumanBytes(*limit),
+            HumanBytes(*used)
+        );
+    });
 }

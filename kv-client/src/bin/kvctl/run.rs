@@ -10,7 +10,7 @@ use crate::commands::{
 };
 use crate::options::Global;
 use crate::signals::Signals;
-use crate::{clients, diagnosis, exit};
+use crate::{clients, diagnosis, exit, progress};
 
 /// Runs a command until it finishes or a signal arrives. Prints any error and returns the exit code.
 pub(crate) async fn run(client: &Client, global: &Global, command: Command) -> u8 {
@@ -20,7 +20,7 @@ pub(crate) async fn run(client: &Client, global: &Global, command: Command) -> u
     let Properties { key, is_bulk, is_paced, on_signal, .. } = command.properties();
     let key = key.map(<[u8]>::to_vec);
     let client = if is_bulk { client.clone().for_bulk_transfer() } else { client.clone() };
-    let client = &if is_paced { client.paced() } else { client };
+    let client = &if is_paced { client.paced(progress::note_rate_wait) } else { client };
     let result = until_signal(on_signal, dispatch(client, &mut extra_clients, global, command)).await;
     let code = match result {
         Ok(code) => code,

@@ -56,7 +56,7 @@ impl Service {
         }
         let text = format!(
             "the last step of the CA rotation would cut off these client certificates: {}. Replace each with kvctl user \
-             add --cert, and restart its client",
+             add --cert and the new root.context, and restart its client",
             Vec::from_iter(old).join(", ")
         );
         add_warning(status, ProblemKind::Credentials.code(), &text, "security.md#rotate-the-ca");

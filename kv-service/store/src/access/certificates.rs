@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use kv_client::command::{AccessError, CertificateLogin, UserId};
+use kv_client::command::{AccessError, CertificateLogin, ROOT, UserId};
 
 use super::Access;
 
@@ -31,6 +31,10 @@ impl Access {
     }
 
     pub(super) fn certify(&mut self, name: &str, login: &CertificateLogin) -> Result<(), AccessError> {
+        // Only deleting the user revokes its certificates, and `root` cannot be deleted.
+        if name == ROOT {
+            return Err(AccessError::Denied);
+        }
         self.find(name).ok_or(AccessError::UserUnknown)?;
         let known = self.certificates.entry(name.to_owned()).or_insert_with(|| login.clone());
         known.authority.clone_from(&login.authority);
@@ -62,6 +66,8 @@ mod tests {
 
         let mut access = Access::default();
         assert_eq!(access.change(1, &[7; 32], &certify(1, "old")), Err(AccessError::UserUnknown));
+        apply(&mut access, &AccessChange::AddUser { name: ROOT.to_owned(), password: None });
+        assert_eq!(access.certify(ROOT, &CertificateLogin::new(1, "old".into())), Err(AccessError::Denied));
         apply(&mut access, &add);
         apply(&mut access, &certify(1, "old"));
         apply(&mut access, &AccessChange::SetPassword { name: name(), password });

@@ -55,7 +55,14 @@ async fn a_certificate_logs_in_until_its_user_is_deleted() {
         site.as_k8s(0, dir, "get other").await.fails(7, &[]);
         assert!(site.curl_as_k8s(dir, "/v3/kv/range", &format!("-d {RANGE}")).await.contains("kvs"));
     }
-    site.kvctl("--context k8s.context user add root --role root --cert thief").await.fails(7, &[]);
+    site.kvctl("--context k8s.context user add k8s --role k8s --cert own").await.fails(7, &[]);
+    site.as_root("user add root --role root --cert root").await.fails(2, &["never be revoked"]);
+    let users = site.as_root("user list -o json").await.succeeds().out;
+    assert_eq!(
+        Vec::from_iter(users.lines().map(|user| user.contains("certificate"))),
+        [true, false],
+        "{users}"
+    );
 
     site.as_root("user del k8s").await.succeeds();
     site.as_root(ADD).await.succeeds();
@@ -104,6 +111,7 @@ async fn a_rotation_names_each_certificate_until_it_is_replaced() {
     let is_named = async |site: &Site| {
         site.kvctl("--context next/root.context doctor --seconds 0").await.out.contains("CN=k8s")
     };
+    site.as_root(ADD).await.fails(1, &["has only the old one"]);
     assert!(is_named(&site).await, "the user has no new certificate");
     site.kvctl(&format!("{reissue} k8s")).await.succeeds();
     assert!(!is_named(&site).await);

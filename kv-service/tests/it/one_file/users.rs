@@ -55,6 +55,10 @@ async fn a_repeated_command_fails_rather_than_leave_rights_that_it_does_not_name
     assert_eq!(site.kvctl("--context pay.context get pay/a").await.succeeds().out, "1");
     site.as_root("user add viewer --role pay --save viewer.context").await.succeeds();
     site.as_root(corrected).await.fails(1, &["has other users"]);
+
+    fs::write(site.path("empty.context"), "").unwrap();
+    site.as_root("user add a,b --prefix ab/ --save empty.context").await.succeeds();
+    site.as_root("user add a,b --role=a,b --save empty.context").await.succeeds();
 }
 
 #[tokio::test]

@@ -6,6 +6,7 @@ mod del;
 mod named_rights;
 mod roles;
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -73,7 +74,7 @@ pub(crate) enum UserCommand {
         /// Role name
         role: String,
     },
-    /// List the users with their roles
+    /// List the users with their roles, and whether they have certificates from user add --cert
     List,
 }
 
@@ -123,7 +124,7 @@ pub(crate) enum RoleCommand {
         #[command(flatten)]
         keys: KeysArgs,
     },
-    /// Limit what a role's users may store and write. Reads, deletes and lease renewals always work
+    /// Limit what a role's users may store and write. Reads, small deletes and lease renewals always work
     #[command(group = ArgGroup::new("limits").required(true).multiple(true))]
     Limit {
         /// Role name
@@ -131,7 +132,7 @@ pub(crate) enum RoleCommand {
         /// Limit on the keys that the role may write and the leases of its users, such as 200MiB. 0 removes it
         #[arg(long, value_name = "SIZE", group = "limits")]
         bytes: Option<ByteSize>,
-        /// Limit on what the role's users add to the log per second, such as 1MiB. 0 removes it
+        /// Limit on what the role's users add to the log or the history per second, such as 1MiB. 0 removes it
         #[arg(long, value_name = "SIZE", group = "limits")]
         write_rate: Option<ByteSize>,
     },
@@ -232,7 +233,7 @@ pub(crate) async fn user(client: &Client, global: &Global, command: UserCommand)
         UserCommand::Del { name } => return del::delete_user(client, global, name).await,
         UserCommand::Grant { name, role } => AccessChange::GrantRole { user: name, role },
         UserCommand::Revoke { name, role } => AccessChange::RevokeRole { user: name, role },
-        UserCommand::List => return list_users(&client.access().await?, global),
+        UserCommand::List => return list_users(client, global).await,
     };
     Ok(client.change_access(change).await?)
 }
@@ -261,16 +262,39 @@ pub(crate) async fn role(client: &Client, global: &Global, command: RoleCommand)
     Ok(client.change_access(change).await?)
 }
 
-fn list_users(list: &AccessList, global: &Global) -> Result<()> {
+/// The users that have certificates from the cluster. Only a caller with the root role may ask. Any other sees no user with that role.
+async fn certified_users(client: &Client, list: &AccessList) -> Result<BTreeSet<String>> {
+    if list.enabled && !list.users.iter().flat_map(|(_, roles)| roles).any(|role| role == ROOT) {
+        return Ok(BTreeSet::new());
+    }
+    Ok(client.certificates().await?.into_iter().flat_map(|all| all.logins.into_keys()).collect())
+}
+
+async fn list_users(client: &Client, global: &Global) -> Result<()> {
+    let list = client.access().await?;
+    let certified = certified_users(client, &list).await?;
     let mut out = io::stdout();
     if Format::or_default(global.output) == Format::Json {
         for (name, roles) in &list.users {
-            output::json(&mut out, &json!({ "name": name, "roles": roles }))?;
+            let mut line = json!({ "name": name, "roles": roles });
+            if certified.contains(name) {
+                line["certificate"] = true.into();
+            }
+            output::json(&mut out, &line)?;
         }
         return Ok(());
     }
-    let rows = list.users.iter().map(|(name, roles)| [name.clone(), roles.join(", ")]);
-    writeln!(out, "{}", format::table(["USER", "ROLES"], rows))?;
+    let table = if certified.is_empty() {
+        format::table(
+            ["USER", "ROLES"],
+            list.users.iter().map(|(name, roles)| [name.clone(), roles.join(", ")]),
+        )
+    } else {
+        let mark = |name| if certified.contains(name) { "yes" } else { "no" }.to_owned();
+        let rows = list.users.iter().map(|(name, roles)| [name.clone(), roles.join(", "), mark(name)]);
+        format::table(["USER", "ROLES", "CERTIFICATE"], rows)
+    };
+    writeln!(out, "{table}")?;
     if !list.enabled {
         let enable = global.subcommand("auth enable");
         say!("Authentication is disabled, so every client has full access. To enable it, run {enable}");

@@ -130,8 +130,9 @@ fn save(context: &Context, path: &Path) -> Result<()> {
     write().with_context(|| format!("cannot write {}", path.display()))
 }
 
+/// An empty file, as from `mktemp`, has nothing to lose.
 fn is_saved(path: &Path) -> bool {
-    !is_stdout(path) && path.exists()
+    !is_stdout(path) && path.metadata().is_ok_and(|file| file.len() > 0)
 }
 
 /// The CA certificates with which this command verifies the nodes.

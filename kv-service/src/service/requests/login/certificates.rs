@@ -58,9 +58,11 @@ impl Service {
                 Some(found @ ..VERSION_8) => {
                     Err(Refusal::NotSupportedYet { needed: VERSION_8, found }.to_string())
                 }
-                _ => service.with_authority(|authority| Ok(authority.name)).await,
+                _ => service.with_authority(Ok).await,
             };
-            Ok(Some(Certificates::new(authority, access.certificates().clone())))
+            let predecessor = authority.as_ref().ok().and_then(|authority| authority.predecessor.clone());
+            let name = authority.map(|authority| authority.name);
+            Ok(Some(Certificates::new(name, predecessor, access.certificates().clone())))
         });
     }
 

@@ -26,7 +26,7 @@ pub(crate) struct AddUserArgs {
     #[command(flatten)]
     stray: StrayPassword,
     /// Comma-separated roles to grant. The root role has full access
-    #[arg(long = "role", value_delimiter = ',', value_name = "ROLE,..")]
+    #[arg(long = "role", value_name = "ROLE,..")]
     roles: Vec<String>,
     /// Allow reading and writing the keys with this prefix, through a role with the user's name. Repeatable
     #[arg(long = "prefix", value_name = "PREFIX")]
@@ -54,6 +54,12 @@ pub(super) async fn add_user(client: &Client, global: &Global, args: AddUserArgs
         permissions.push(Permission { end: prefix_end(&start), start, read: true, write: !read_only });
     }
     ensure!(permissions.is_empty() || name != ROOT, Usage("root has access to all keys: remove --prefix"));
+    ensure!(
+        cert.is_none() || name != ROOT,
+        Usage(
+            "root cannot be deleted, so its certificate could never be revoked: add another user with --role root"
+        )
+    );
     let asks_for_password = save.is_none() && cert.is_none();
     // Without a password prompt, nothing would show that a password has become part of the name, which nodes log.
     ensure!(
@@ -109,8 +115,17 @@ async fn resolve_roles(client: &Client, global: &Global, requested: Vec<String>)
     }
     let exists = |role: &str| role == ROOT || existing.iter().any(|(name, _)| name == role);
     // Try an exact match before trimming, because a role name may start or end with a space.
-    let resolve = |role: String| if exists(&role) { vec![role] } else { items([role]) };
-    let roles: Vec<_> = requested.into_iter().flat_map(resolve).collect();
+    let trim = |role: &str| if exists(role) { vec![role.to_owned()] } else { items([role]) };
+    let mut roles = Vec::new();
+    for list in requested {
+        let listed = Vec::from_iter(list.split(',').flat_map(trim));
+        // A role name may contain a comma too.
+        if exists(&list) && !listed.iter().all(|role| exists(role)) {
+            roles.push(list);
+        } else {
+            roles.extend(listed);
+        }
+    }
     if let Some(missing) = roles.iter().find(|role| !exists(role)) {
         let problem = Problem::Refused(Refusal::Access(AccessError::RoleUnknown));
         let refused = NodeError { address: global.endpoints.join(","), problem };

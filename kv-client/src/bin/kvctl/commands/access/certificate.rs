@@ -38,6 +38,12 @@ impl CertificateFiles {
         let authority = certificates.authority.map_err(cannot_issue)?;
         let trusted =
             context::connection_ca(global)?.ok_or(Usage("--cert needs the cluster's CA: add --tls-ca"))?;
+        let trusts = |subject: &str| expiries_in(trusted.as_ref()).iter().any(|ca| ca.subject == subject);
+        ensure!(
+            !certificates.predecessor.is_some_and(|old| trusts(&old)) || trusts(&format!("CN={authority}")),
+            "the CA is being rotated, and this connection has only the old one, so the files would stop working: use the \
+             root.context or ca.pem from kvd rotate-ca"
+        );
         let login = certificates.logins.get(user).map(|login| login.id);
         // The name must neither leave the directory, nor take the place of the CA.
         let stem = if user == "ca" { "user-ca".to_owned() } else { user.replace('/', "_") };

@@ -14,7 +14,7 @@ pub(super) fn findings(roles: &[RoleUsage], store: &StoreStatus) -> Vec<Finding>
     let near_limit = roles.iter().filter(|usage| is_near(usage.bytes, usage.limits.bytes)).map(|usage| {
         let (used, limit) = (HumanBytes(usage.bytes), HumanBytes(usage.limits.bytes));
         let problem =
-            format!("the role {:?} uses {used} of its {limit}, with {} leases", usage.role, usage.leases);
+            format!("the role {:?} uses {used} of its {limit} (leases: {})", usage.role, usage.leases);
         Finding::new(None, problem, "Delete its keys or leases, or raise its limit with kvctl role limit.")
     });
     near_limit.chain(lease_finding(roles, store)).collect()
