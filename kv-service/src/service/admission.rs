@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout_at};
 use super::Service;
 use super::isolation::budget::Share;
 use super::isolation::fairness::{Permit, Work};
-use super::isolation::role_limits::{Charge, Turn, Unapplied, needs_charge};
+use super::isolation::role_limits::{Charge, Lane, Unapplied, needs_charge};
 use super::reply::Reply;
 use super::request::{Effect, Request, margin_before};
 use crate::limits::{
@@ -127,22 +127,23 @@ impl Service {
         self.limiting_roles(request).filter(|roles| needs_charge(roles, request.growth().is_some()))
     }
 
-    /// Returns `None` if the write needs no [`Charge`].
-    async fn wait_for_turn(&self, request: &Request) -> Option<Turn> {
-        let roles = self.roles_to_charge(request)?;
-        if request.growth().is_none() {
-            return Some(Turn::default());
-        }
-        Some(self.role_accounts.turn(&roles, request.effect == Effect::Copies).await)
-    }
-
-    async fn charge(&self, request: &Request, turn: Turn) -> Result<Charge, Refusal> {
+    /// Waits for the write's turn, and measures it. Returns `None` if it needs no [`Charge`].
+    async fn charge(&self, request: &Request) -> Result<Option<Charge>, Refusal> {
+        let Some(roles) = self.roles_to_charge(request) else { return Ok(None) };
         // A new leader may not have applied the grant of the write's lease yet, or of its user's permission.
         if self.leader_term().is_ok_and(|term| !self.parts.shared.clock.is_anchored(term)) {
             self.catch_up().await?;
         }
-        let store = self.clone_store().await?;
-        Ok(Charge::new(turn, &store, request.context.caller.user, &request.command))
+        let mut lane = Lane::first(request.growth().is_some(), request.effect == Effect::Copies);
+        loop {
+            let turn = self.role_accounts.turn(&roles, lane).await;
+            let store = self.clone_store().await?;
+            let charge = Charge::new(turn, &store, request.context.caller.user, &request.command);
+            match charge.next_lane() {
+                Some(next) => lane = next,
+                None => return Ok(Some(charge)),
+            }
+        }
     }
 
     fn deletion_may_not_fit(&self, request: &Request) -> bool {
@@ -198,8 +199,8 @@ impl Service {
 
     async fn wait_for_admission(&self, request: &Request, reply: &Reply) -> Result<Admitted, Rejected> {
         self.check(request)?;
-        // The turn comes first, so that a role's queue holds no permits that other clients need.
-        let turn = self.wait_for_turn(request).await;
+        // The charge comes first, so that a role's queue holds no permits that other clients need.
+        let charge = self.charge(request).await?;
         if self.deletion_may_not_fit(request) {
             self.check_deletion(request).await?;
         }
@@ -227,9 +228,7 @@ impl Service {
         for (work, size) in scan.into_iter().chain(known_work(request)) {
             admitted.permits.push(self.permits.acquire(&client.permits, work, size).await);
         }
-        if let Some(turn) = turn {
-            admitted.charge = Some(self.charge(request, turn).await?);
-        }
+        admitted.charge = charge;
         Ok(admitted)
     }
 

@@ -20,13 +20,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use kv_client::protocol::Refusal;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
-use tokio::sync::RwLock;
 use tokio::time::Instant;
 
 use super::role_refusals::RoleRefusals;
 use crate::service::Service;
 use crate::store::RoleGauge;
-pub(crate) use charge::{Charge, Turn, needs_charge};
+use charge::Queue;
+pub(crate) use charge::{Charge, Lane, needs_charge};
 use rate::Debt;
 use reserve::Reserve;
 
@@ -37,8 +37,7 @@ pub(crate) struct RoleAccounts(Mutex<foldhash::HashMap<String, Account>>);
 #[derive(Debug, Default)]
 struct Account {
     balance: Balance,
-    /// Hands out the role's [`Turn`]s, in the order of arrival.
-    queue: Arc<RwLock<()>>,
+    queue: Arc<Queue>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -104,9 +103,11 @@ impl Balance {
         let is_limited = limit > 0 && growth > 0;
         if is_limited && used >= limit {
             let measured = charge.and_then(|charge| charge.growth.get(&gauge.role)).ok_or(Refusal::Busy)?;
-            let reserve = measured.and_then(|measured| self.reserve.after(measured));
-            self.reserve =
-                reserve.ok_or_else(|| Refusal::RoleFull { role: gauge.role.clone(), used, limit })?;
+            let full = || Refusal::RoleFull { role: gauge.role.clone(), used, limit };
+            let measured = measured.ok_or_else(full)?;
+            if !measured.is_in_place {
+                self.reserve = self.reserve.after(measured).ok_or_else(full)?;
+            }
         } else if is_limited {
             // Enforces invariant `overshoot`.
             if self.unapplied > (limit - used) / 2 {
@@ -161,7 +162,7 @@ mod tests {
     fn grant(accounts: &Arc<RoleAccounts>, roles: Vec<Arc<RoleGauge>>) -> Result<Unapplied, Refusal> {
         let mut command = Vec::new();
         Command::GrantLease { lease: 1, ttl_ms: 3_600_000 }.encode(&mut command).unwrap();
-        let turn = accounts.turn(&roles, false).now_or_never().unwrap();
+        let turn = accounts.turn(&roles, Lane::Alone).now_or_never().unwrap();
         let charge = Charge::new(turn, &Store::new(), UserId::CLUSTER, &command);
         accounts.admit(Arc::new(roles), 100, Some(&charge), Instant::now())
     }
@@ -180,6 +181,20 @@ mod tests {
         assert_eq!((unapplied.len(), admit().err()), (3, Some(Refusal::Busy)));
         drop(unapplied);
         assert!(admit().is_ok());
+    }
+
+    #[test]
+    fn only_one_write_that_needs_to_be_alone_holds_up_overwrites_and_elections() {
+        let accounts = RoleAccounts::default();
+        let roles = [role("full", 10, 10, 0)];
+        let running = accounts.turn(&roles, Lane::Alone).now_or_never().unwrap();
+        let lanes = [Lane::Alone, Lane::Alone, Lane::Alone, Lane::Shared, Lane::Election];
+        let mut waiting = lanes.map(|lane| Box::pin(accounts.turn(&roles, lane)));
+        assert!(waiting.iter_mut().all(|turn| turn.now_or_never().is_none()));
+        drop(running);
+        for next in [0, 3, 4, 1, 2] {
+            assert!((&mut waiting[next]).now_or_never().is_some(), "{next}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

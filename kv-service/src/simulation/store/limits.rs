@@ -18,7 +18,7 @@ use raft_core::testing::dice::Dice;
 use raft_core::types::Term;
 use tokio::time::Instant;
 
-use crate::service::role_limits::{Charge, RoleAccounts, Turn, Unapplied, needs_charge};
+use crate::service::role_limits::{Charge, Lane, RoleAccounts, Unapplied, needs_charge};
 use crate::store::{Activity, KEY_OVERHEAD_BYTES, Store, VERSION_7, encode_header};
 
 const TEAM: &str = "team";
@@ -144,17 +144,15 @@ impl World {
         let encoded = encode(command);
         let grows = command.grows_store();
         let mut charge = None;
-        if needs_charge(&roles, grows) {
-            let mut turn = Turn::default();
-            if grows {
-                turn = loop {
-                    match self.accounts.turn(&roles, command.copies_values()).now_or_never() {
-                        Some(turn) => break turn,
-                        None => assert!(self.apply_next(), "a write waits for its turn behind nothing"),
-                    }
-                };
-            }
-            charge = Some(Charge::new(turn, &self.store, self.user, &encoded));
+        let mut next_lane = needs_charge(&roles, grows).then(|| Lane::first(grows, command.copies_values()));
+        while let Some(lane) = next_lane {
+            let Some(turn) = self.accounts.turn(&roles, lane).now_or_never() else {
+                assert!(self.apply_next(), "a write waits for its turn behind nothing");
+                continue;
+            };
+            let measured = Charge::new(turn, &self.store, self.user, &encoded);
+            next_lane = measured.next_lane();
+            charge = next_lane.is_none().then_some(measured);
         }
         let operations = match command {
             Command::Transaction(transaction) => transaction.then.len() + transaction.or_else.len(),

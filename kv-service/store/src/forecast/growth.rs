@@ -39,6 +39,8 @@ pub struct RoleGrowth {
     pub bytes: u64,
     /// The least urgent purpose among the command's writes.
     pub purpose: Purpose,
+    /// Whether the command only overwrites keys, and makes none of them longer.
+    pub is_in_place: bool,
 }
 
 impl Store {
@@ -46,10 +48,12 @@ impl Store {
     pub fn role_growth(&self, role: &str, command: &Command<'_>) -> Option<RoleGrowth> {
         let keys = &self.state.keys;
         let scope = self.access().scopes(|name| name == role).remove(role)?;
-        let mut growth = RoleGrowth { used: scope.bytes(keys), bytes: 0, purpose: Purpose::Election };
+        let mut growth =
+            RoleGrowth { used: scope.bytes(keys), bytes: 0, purpose: Purpose::Election, is_in_place: true };
         match command {
             Command::GrantLease { ttl_ms, .. } => {
                 growth.bytes = KEY_OVERHEAD_BYTES;
+                growth.is_in_place = false;
                 growth.purpose = if *ttl_ms <= MAX_SHORT_TTL_MS { Purpose::Election } else { Purpose::Data };
             }
             Command::Transaction(transaction) => {
@@ -57,6 +61,7 @@ impl Store {
                     let branch = Branch::new(keys, operations);
                     growth.bytes = growth.bytes.max(branch.net_bytes(keys, &scope));
                     growth.purpose = growth.purpose.max(branch.purpose(keys, &scope));
+                    growth.is_in_place &= branch.is_in_place(keys, &scope);
                 }
             }
             _ => {}
@@ -78,6 +83,11 @@ impl Branch<'_> {
         }));
         let ranges = bounds.iter().map(|(start, end)| KeyRange { start, end }).collect();
         added.saturating_sub(scope.bytes_in(keys, ranges))
+    }
+
+    fn is_in_place(&self, keys: &Keys, scope: &Scope) -> bool {
+        let mut lengths = self.lengths.iter().filter(|(key, _)| scope.contains(key));
+        lengths.all(|(key, length)| keys.get(key).is_some_and(|old| *length <= old.value().len() as u64))
     }
 
     fn purpose(&self, keys: &Keys, scope: &Scope) -> Purpose {

@@ -68,12 +68,19 @@ async fn a_reinstall_takes_the_new_file_and_starts_the_node_and_can_be_repeated(
 #[tokio::test]
 async fn a_purge_removes_every_key_and_no_data() {
     let site = Site::with_package().await;
-    let secrets =
-        ["kvd.toml.~1~", "kvd.toml~", "transition.toml", "root.context", "n1.key", "certs/ca-key.pem"];
+    let secrets = [
+        "kvd.toml.~1~",
+        "kvd.toml~",
+        "kvd.toml-old",
+        "transition.toml",
+        "root.context",
+        "n1.key",
+        "certs/ca-key.pem",
+    ];
     for name in secrets {
         site.create(&format!("etc/kvd/{name}"), "secret");
     }
-    site.create("etc/kvd/backup.kvd", "data");
+    site.create("etc/kvd/backup.key.kvd", "data");
     site.create("var/lib/kvd/log/meta", "data");
     site.maintainer_script(POSTRM, "remove").await.succeeds();
     assert!(site.path("etc/kvd/kvd.toml").exists());
@@ -81,8 +88,8 @@ async fn a_purge_removes_every_key_and_no_data() {
     assert!(site.maintainer_script(POSTRM, "purge").await.succeeds().out.contains("has other files"));
     let left =
         Vec::from_iter(fs::read_dir(site.path("etc/kvd")).unwrap().map(|file| file.unwrap().file_name()));
-    assert_eq!(left, ["backup.kvd"]);
-    fs::remove_file(site.path("etc/kvd/backup.kvd")).unwrap();
+    assert_eq!(left, ["backup.key.kvd"]);
+    fs::remove_file(site.path("etc/kvd/backup.key.kvd")).unwrap();
     site.maintainer_script(POSTRM, "purge").await.succeeds();
     assert!(!site.path("etc/kvd").exists() && site.path("var/lib/kvd/log/meta").exists());
 }

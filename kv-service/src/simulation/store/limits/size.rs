@@ -54,6 +54,15 @@ impl World {
                 self.must_pass("longer object", &all_of(vec![put("t/data/object", &[0; 12_000], 0)]))?;
             }
         }
+        self.settle();
+        for _ in 0..3 {
+            self.propose(&all_of(vec![put("t/data/object", &[0; 9500], 0)]));
+        }
+        let in_flight = self.in_flight.len();
+        // A role that is not full has no headroom to spare for this, so it may be told to retry.
+        let is_full = self.used() >= LIMIT;
+        require("Overwrites", in_flight == 3 || !is_full, || format!("only {in_flight} run at once"))?;
+        self.settle();
         self.must_pass("shrinking", &all_of(vec![put("t/data/object", &[0; 9000], 0)]))?;
         self.must_pass(
             "renaming",
