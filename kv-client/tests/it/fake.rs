@@ -371,6 +371,7 @@ impl State {
             Body::Status => Ok((Answer::Status, self.status(seen.node).encode().into())),
             Body::Access => Ok((Answer::Access, encode_head(&self.access).into())),
             Body::RoleUsage => Ok((Answer::Access, encode_head(&[(); 0][..].to_vec()).into())),
+            Body::Certificates => Ok((Answer::Access, encode_head(&None::<()>).into())),
             Body::Members => Ok((Answer::Members(self.members()), Bytes::new())),
             Body::Write { tag } if is_leader => {
                 let window = tag.map_or(0, |tag| tag.sequence - tag.lowest_unacknowledged);
