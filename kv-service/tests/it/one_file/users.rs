@@ -54,6 +54,8 @@ async fn a_repeated_command_fails_rather_than_leave_rights_that_it_does_not_name
     site.kvctl("--context pay.context put pay/a 2").await.fails(7, &[]);
     assert_eq!(site.kvctl("--context pay.context get pay/a").await.succeeds().out, "1");
     site.as_root("user add viewer --role pay --save viewer.context").await.succeeds();
+    let narrower = site.as_root("user add viewer --prefix other/ --read-only --save viewer.context").await;
+    narrower.fails(1, &["replace --prefix and --read-only with --role=pay"]);
     site.as_root(corrected).await.fails(1, &["has other users"]);
 
     fs::write(site.path("empty.context"), "").unwrap();

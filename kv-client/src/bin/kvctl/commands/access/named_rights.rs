@@ -2,6 +2,8 @@
 //!
 //! The command removes none, because somebody may have granted them on purpose, and an application may depend on them.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Result, anyhow, ensure};
 use kv_client::command::{AccessList, Permission, prefix_end};
 use kv_client::internal::escape::{shell_bytes, shell_word};
@@ -24,6 +26,20 @@ impl NamedRights<'_> {
         self.check_own_role(list, global)
     }
 
+    /// `--read-only` excludes `--role`, so such a command must name all of the user's roles instead.
+    fn hint_to_keep<'r>(&self, roles: impl IntoIterator<Item = &'r str>, list: &'r AccessList) -> String {
+        let mut roles = BTreeSet::from_iter(roles);
+        let mut action = "add";
+        if self.permissions.iter().any(|permission| !permission.write) {
+            let held = list.users.iter().filter(|(user, _)| user == self.user).flat_map(|(_, held)| held);
+            roles.extend(held.map(String::as_str));
+            action = "replace --prefix and --read-only with";
+        }
+        let options =
+            String::from_iter(roles.into_iter().map(|role| format!(" --role={}", shell_word(role))));
+        format!("to keep them, {action}{options}")
+    }
+
     fn check_roles(&self, list: &AccessList, global: &Global) -> Result<()> {
         let user = self.user;
         let Some((_, held)) = list.users.iter().find(|(known, _)| known == user) else { return Ok(()) };
@@ -33,8 +49,7 @@ impl NamedRights<'_> {
         if others.is_empty() {
             return Ok(());
         }
-        let keep = String::from_iter(others.iter().map(|role| format!(" --role={}", shell_word(role))));
-        let mut hints = vec![format!("to keep them, add{keep}")];
+        let mut hints = vec![self.hint_to_keep(others.iter().map(|role| role.as_str()), list)];
         for role in others {
             let revoke = global.command(&format!("user revoke -- {} {}", shell_word(user), shell_word(role)));
             hints.push(format!("to remove {role:?}, first run {revoke}"));
@@ -62,7 +77,7 @@ impl NamedRights<'_> {
         if others.is_empty() || self.roles.iter().any(|named| named == role) {
             return Ok(());
         }
-        let mut hints = vec![format!("to keep them, add --role={}", shell_word(role))];
+        let mut hints = vec![self.hint_to_keep([role], list)];
         for old in others {
             let forbid = global.command(&forbid_arguments(role, old));
             hints.push(format!(
