@@ -7,7 +7,9 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Takes `prefix`, `from` and `limit`, and returns a [`Level`].
+use crate::jsonl::StampFields;
+
+/// Takes `prefix`, `from`, `limit` and optionally a `revision`, and returns a [`Level`].
 pub const LEVEL_PATH: &str = "/ui/keys/level";
 /// Takes `key` or `prefix`, the revisions `after` and `before`, and `limit`, and returns [`Changes`].
 ///
@@ -80,6 +82,8 @@ pub struct Level {
     pub keys: u64,
     /// The `from` parameter that fetches the next page, if any.
     pub next: Option<Binary>,
+    /// The `revision` parameter, if the request had one and the node's release knows it.
+    pub at: Option<Number>,
 }
 
 /// An entry of a [`Level`].
@@ -127,6 +131,9 @@ pub struct Changes {
 pub struct Revision {
     /// The revision.
     pub revision: Number,
+    /// Its time and its user.
+    #[serde(flatten)]
+    pub stamp: StampFields,
     /// Whether the changes are puts, deletions or both. Only the first 10,000 changes are examined.
     pub kind: Kind,
     /// The number of changed keys.

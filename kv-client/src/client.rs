@@ -13,6 +13,7 @@ pub(crate) mod scan;
 mod serializable;
 mod session;
 mod sessions;
+pub(crate) mod stamped;
 pub(crate) mod watch;
 mod writes;
 

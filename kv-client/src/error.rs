@@ -8,7 +8,7 @@ use raft_net::frame::{FrameError, TooLong};
 use raft_net::preamble::PreambleError;
 
 use crate::command::{AccessError, CommandError, Outcome, PageError, ResultsError};
-use crate::protocol::{HeadError, HelloRefusal, Reason, Refusal};
+use crate::protocol::{BadRequest, HeadError, HelloRefusal, Reason, Refusal};
 
 /// The reason why a call failed. The caller must handle each variant differently.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -41,6 +41,11 @@ pub enum Error {
 }
 
 impl Error {
+    /// Whether the node's release does not know the request.
+    pub(crate) fn is_unknown_request(&self) -> bool {
+        matches!(self, Self::NotApplied(Cause::Refused(refused)) if refused.problem.is_unknown_request())
+    }
+
     /// For `kvctl` and `kvd`: whether a node has rejected the client's credentials.
     #[doc(hidden)]
     #[must_use]
@@ -270,6 +275,11 @@ pub enum Problem {
 }
 
 impl Problem {
+    /// Whether the node's release does not know the request.
+    pub(crate) const fn is_unknown_request(&self) -> bool {
+        matches!(self, Self::Refused(Refusal::BadRequest(BadRequest::Undecodable { .. })))
+    }
+
     /// Whether the request needs a revision that was compacted.
     pub(crate) const fn is_compacted(&self) -> bool {
         matches!(self, Self::Refused(Refusal::Compacted { .. }))

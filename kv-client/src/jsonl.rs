@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::KeyMeta;
 use crate::input::text::without_mark;
+use crate::protocol::{Stamp, Trigger};
+use crate::time::Time;
 
 /// Marks a line with metadata. Apart from `lease`, which users remove to make keys permanent, its fields would be those
 /// of etcdctl, whose `key` and `value` are in base64.
@@ -31,8 +33,48 @@ pub struct Pair<'a> {
     meta: Option<KeyMeta>,
     #[serde(skip_serializing_if = "Option::is_none")]
     lease: Option<u64>,
+    #[serde(flatten)]
+    stamp: Option<StampFields>,
     #[serde(skip_serializing_if = "Option::is_none")]
     format: Option<&'static str>,
+}
+
+/// A [`Stamp`] as the fields of a JSON object.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct StampFields {
+    /// The time in RFC 3339, if it is known.
+    pub time: Option<String>,
+    /// See [`Stamp::user`].
+    pub user: Option<String>,
+    /// What caused the revision.
+    pub trigger: Trigger,
+}
+
+impl From<Stamp> for StampFields {
+    fn from(Stamp { time_ms, user, trigger }: Stamp) -> Self {
+        Self { time: time_ms.map(|time_ms| Time(time_ms).to_string()), user, trigger }
+    }
+}
+
+impl StampFields {
+    /// The time, for people.
+    #[must_use]
+    pub fn time_text(&self) -> &str {
+        self.time.as_deref().unwrap_or("unknown")
+    }
+
+    /// The user, or why there is none.
+    #[must_use]
+    pub fn user_text(&self) -> &str {
+        match (&self.user, self.trigger) {
+            (Some(user), _) => user,
+            (None, Trigger::Unknown) => "unknown",
+            (None, Trigger::Expire) => "(expiry)",
+            (None, Trigger::Write | Trigger::Revoke) => "(anonymous)",
+        }
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -63,13 +105,19 @@ impl<'a> Pair<'a> {
             Ok(text) => Value::Text(text),
             Err(_binary) => Value::Binary(BASE64_STANDARD.encode(value)),
         });
-        Self { key, value, meta: None, lease: None, format: None }
+        Self { key, value, meta: None, lease: None, stamp: None, format: None }
     }
 
     /// Adds the metadata of the key.
     #[must_use]
     pub fn with_meta(self, meta: KeyMeta) -> Self {
         Self { meta: Some(meta), lease: None, format: Some(FORMAT), ..self }
+    }
+
+    /// Adds the time and the user of a change.
+    #[must_use]
+    pub fn with_stamp(self, stamp: StampFields) -> Self {
+        Self { stamp: Some(stamp), ..self }
     }
 
     /// Adds only the lease of the key, unless it is 0.
@@ -109,12 +157,18 @@ struct Line {
     key_b64: Option<String>,
     value: Option<String>,
     value_b64: Option<String>,
-    // Written by `Pair::with_meta` but not imported, because the store assigns new metadata on each put.
+    // Written by `Pair::with_meta` and `Pair::with_stamp` but not imported, because the store assigns new metadata on each put.
     #[serde(rename = "create_revision")]
     _create_revision: Option<IgnoredAny>,
     mod_revision: Option<IgnoredAny>,
     #[serde(rename = "version")]
     _version: Option<IgnoredAny>,
+    #[serde(rename = "time")]
+    _time: Option<IgnoredAny>,
+    #[serde(rename = "user")]
+    _user: Option<IgnoredAny>,
+    #[serde(rename = "trigger")]
+    _trigger: Option<IgnoredAny>,
     // etcd's tools write signed numbers or strings.
     lease: Option<serde_json::Value>,
     format: Option<String>,

@@ -53,6 +53,7 @@ mod routing;
 mod stall;
 #[cfg(feature = "format")]
 mod system_memory;
+mod time;
 #[cfg(feature = "format")]
 mod undo;
 
@@ -60,6 +61,7 @@ pub use client::Client;
 pub use client::lease::Lease;
 pub use client::lock::Lock;
 pub use client::scan::Scan;
+pub use client::stamped::Stamped;
 pub use client::watch::{Change, Update, Watch};
 pub use command::expect::Expect;
 pub use command::records::{Page, Record};
@@ -70,6 +72,7 @@ pub use error::{Cause, Error, NoEndpoints, NodeError, Problem, Rejection};
 #[cfg(feature = "testing")]
 pub use jitter::disable_jitter;
 pub use options::Options;
+pub use protocol::{Stamp, TimeError, Trigger};
 pub use raft_net::connector::{BoxStream, ByteStream, Connector, TcpConnector};
 #[cfg(feature = "tls")]
 pub use raft_net::tls;
@@ -107,6 +110,10 @@ pub mod internal {
     #[cfg(feature = "format")]
     pub mod system_memory {
         pub use crate::system_memory::*;
+    }
+
+    pub mod time {
+        pub use crate::time::*;
     }
 
     #[cfg(feature = "format")]

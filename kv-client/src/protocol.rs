@@ -9,6 +9,7 @@ mod membership;
 mod problem;
 mod reply;
 mod request;
+mod stamp;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -28,6 +29,7 @@ pub use membership::{ChangeRefusal, MemberChange, MoveRefusal, WishedMember, Wis
 pub use problem::{NodeProblem, Severity};
 pub use reply::{Answer, BadRequest, Leader, Member, Reason, Refusal, Reply};
 pub use request::{Body, Consistency, Request};
+pub use stamp::{Stamp, TimeError, TimedRevision, Trigger};
 pub use status::{
     DiskStatus, LogStatus, MemberRole, MemberStatus, NodeStatus, Role, StateHash, StoreStatus, times,
 };

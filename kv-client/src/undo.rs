@@ -5,14 +5,19 @@
 pub mod kubernetes;
 #[cfg(feature = "etcd")]
 mod later_writes;
+#[cfg(feature = "etcd")]
+mod only_deletes;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::command::KeyMeta;
 use crate::escape::shell_bytes;
+use crate::protocol::Trigger;
 #[cfg(feature = "etcd")]
 pub use later_writes::LaterWrites;
+#[cfg(feature = "etcd")]
+pub use only_deletes::KeyHistory;
 
 /// Returns the dry-run command for undoing one revision, or `None` if the key contains a NUL byte, which cannot be passed
 /// on a command line.
@@ -47,6 +52,16 @@ pub fn is_lock(key: &[u8], lease: u64) -> bool {
     let Ok(id) = str::from_utf8(&key[slash + 1..]) else { return false };
     let is_lease = |id: i128| id == i128::from(lease) || id == i128::from(lease.cast_signed());
     lease != 0 && [16, 10].into_iter().any(|radix| i128::from_str_radix(id, radix).is_ok_and(is_lease))
+}
+
+/// The [`AuditedRevision::event`] of a revision that only deletes keys.
+#[must_use]
+pub const fn deletion_event(trigger: Trigger) -> &'static str {
+    match trigger {
+        Trigger::Expire => "expire",
+        Trigger::Revoke => "revoke",
+        Trigger::Write | Trigger::Unknown => "delete",
+    }
 }
 
 /// Who changed some keys, and when. `kvctl history --since` receives it from `kvd` as one line of JSON.

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use super::{Client, decode};
 use crate::command::{AccessChange, AccessError, AccessList, RoleUsage, Secret};
 use crate::error::{Cause, Error, Problem};
-use crate::protocol::{BadRequest, Body, Certificates, Refusal, SignedCertificate};
+use crate::protocol::{Body, Certificates, Refusal, SignedCertificate};
 
 /// The ids travel in the head of a frame, which holds 64 KiB. Each takes up to 10 bytes.
 const LEASES_PER_REQUEST: usize = 5000;
@@ -90,14 +90,7 @@ impl Client {
     /// Returns an empty value if the node's release does not know the request.
     async fn read_if_supported<T: DeserializeOwned + Default>(&self, body: &Body) -> Result<T, Error> {
         match self.call(&mut self.attempts(), body, &Bytes::new(), decode::access).await {
-            Err(Error::NotApplied(Cause::Refused(refused)))
-                if matches!(
-                    refused.problem,
-                    Problem::Refused(Refusal::BadRequest(BadRequest::Undecodable { .. }))
-                ) =>
-            {
-                Ok(T::default())
-            }
+            Err(error) if error.is_unknown_request() => Ok(T::default()),
             response => Ok(response?.value),
         }
     }

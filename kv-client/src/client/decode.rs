@@ -1,5 +1,6 @@
 //! Decodes the response to each kind of request, and checks its type.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -8,7 +9,7 @@ use serde::de::DeserializeOwned;
 use crate::command::records::{Page, Record};
 use crate::command::{KeyValues, Outcome};
 use crate::error::Problem;
-use crate::protocol::{Answer, Member, decode_head};
+use crate::protocol::{Answer, Member, Stamp, TimeError, decode_head};
 use crate::response::Versioned;
 
 /// A frame's tail (its raw payload) is copied if it has fewer bytes than this. Without the copy, a
@@ -40,6 +41,24 @@ pub(super) fn page(answer: Answer, tail: Bytes) -> Result<Page, Problem> {
         return Err(Problem::Unexpected { expected: "page with the stated number of records" });
     }
     Ok(Page { records, more, total })
+}
+
+/// The stamps in a reply, by revision.
+pub(super) type Stamps = BTreeMap<u64, Stamp>;
+
+/// Splits off the stamps that precede the records.
+pub(super) fn stamps(tail: &Bytes) -> Result<(Stamps, Bytes), Problem> {
+    match postcard::take_from_bytes(tail) {
+        Ok((stamps, records)) => Ok((stamps, tail.slice_ref(records))),
+        Err(_) => Err(Problem::Unexpected { expected: "times and users of the revisions" }),
+    }
+}
+
+pub(super) fn revision_at(answer: Answer, _tail: Bytes) -> Result<Result<u64, TimeError>, Problem> {
+    match answer {
+        Answer::RevisionAt(revision) => Ok(revision),
+        _ => Err(Problem::Unexpected { expected: "revision" }),
+    }
 }
 
 pub(super) fn status<T: DeserializeOwned>(answer: Answer, tail: Bytes) -> Result<T, Problem> {

@@ -1,15 +1,19 @@
 //! Methods that read and watch keys.
 
+use std::time::SystemTime;
+
 use bytes::Bytes;
 
-use super::{Client, decode};
+use super::Client;
+use super::decode::{self, Stamps};
 use crate::client::scan::Scan;
 use crate::client::watch::Watch;
 use crate::command::records::Page;
 use crate::command::{Limits, Query, RangeQuery, prefix_end};
 use crate::error::{Cause, Error, Problem};
-use crate::protocol::{Answer, Body, Consistency, WatchQuery};
+use crate::protocol::{Answer, Body, Consistency, Stamp, TimeError, WatchQuery};
 use crate::response::{ReadOptions, Response, Versioned};
+use crate::time::Time;
 
 impl Client {
     /// Reads a key.
@@ -20,6 +24,34 @@ impl Client {
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Response<Option<Versioned>>, Error> {
         let query = Query::Get { key: key.as_ref().to_vec(), revision: self.read_options.revision };
         self.read(query, decode::value).await
+    }
+
+    /// Reads a key, with the time and the user of its last change.
+    ///
+    /// # Errors
+    /// See [`get`](Self::get).
+    pub async fn get_stamped(
+        &self,
+        key: impl AsRef<[u8]>,
+    ) -> Result<Response<Option<(Versioned, Stamp)>>, Error> {
+        let query = Query::Get { key: key.as_ref().to_vec(), revision: self.read_options.revision };
+        let response = self.read_stamped(query, decode::value).await?;
+        response
+            .try_map(|(found, stamps)| Ok(found.zip(Some(stamps.into_values().next().unwrap_or_default()))))
+    }
+
+    /// Returns the revision that was current at `time`, for use in [`ReadOptions`]. It includes every write that was
+    /// acknowledged before that time and none that was sent after it, to within the leader's clock error plus 1 ms.
+    ///
+    /// # Errors
+    /// [`Error::NotApplied`] if no node served the request in time. The inner error says why the history cannot tell.
+    pub async fn revision_at(&self, time: SystemTime) -> Result<Result<u64, TimeError>, Error> {
+        let consistency = self.read_options.consistency;
+        let body = Body::RevisionAt { consistency, time_ms: Time::from_system_time(time).0 };
+        match self.send_read(&body, decode::revision_at).await {
+            Err(error) if error.is_unknown_request() => Ok(Err(TimeError::Unsupported)),
+            response => Ok(response?.value),
+        }
     }
 
     /// Reads all keys that start with `prefix`, in ascending order. An empty prefix means all keys.
@@ -93,12 +125,40 @@ impl Client {
     ) -> Result<Response<T>, Error> {
         Limits::READS.check_query(&query).map_err(|error| Error::NotApplied(Cause::Invalid(error)))?;
         let ReadOptions { consistency, min_revision, .. } = self.read_options;
-        let body = Body::Read { consistency, min_revision, query };
-        match consistency {
-            Consistency::Linearizable | Consistency::Lease => {
-                self.call(&mut self.attempts(), &body, &Bytes::new(), decode_response).await
+        self.send_read(&Body::Read { consistency, min_revision, query }, decode_response).await
+    }
+
+    /// Returns no stamps if the node's release has none.
+    pub(super) async fn read_stamped<T>(
+        &self,
+        query: Query,
+        decode_records: impl Fn(Answer, Bytes) -> Result<T, Problem>,
+    ) -> Result<Response<(T, Stamps)>, Error> {
+        Limits::READS.check_query(&query).map_err(|error| Error::NotApplied(Cause::Invalid(error)))?;
+        let ReadOptions { consistency, min_revision, .. } = self.read_options;
+        let body = Body::StampedRead { consistency, min_revision, query: query.clone() };
+        let decode_response = |answer, tail| {
+            let (stamps, records) = decode::stamps(&tail)?;
+            Ok((decode_records(answer, records)?, stamps))
+        };
+        match self.send_read(&body, decode_response).await {
+            Err(error) if error.is_unknown_request() => {
+                self.read(query, |answer, tail| Ok((decode_records(answer, tail)?, Stamps::new()))).await
             }
-            Consistency::Serializable => Box::pin(self.hedged_read(&body, decode_response)).await,
+            response => response,
+        }
+    }
+
+    async fn send_read<T>(
+        &self,
+        body: &Body,
+        decode_response: impl Fn(Answer, Bytes) -> Result<T, Problem>,
+    ) -> Result<Response<T>, Error> {
+        match self.read_options.consistency {
+            Consistency::Linearizable | Consistency::Lease => {
+                self.call(&mut self.attempts(), body, &Bytes::new(), decode_response).await
+            }
+            Consistency::Serializable => Box::pin(self.hedged_read(body, decode_response)).await,
         }
     }
 }

@@ -5,8 +5,9 @@ use std::vec;
 use futures_util::stream::{Stream, try_unfold};
 
 use super::Client;
-use crate::command::RangeQuery;
+use super::decode::{self, Stamps};
 use crate::command::records::{Page, Record};
+use crate::command::{Query, RangeQuery};
 use crate::error::Error;
 
 /// Reads the keys of a range in ascending order, one page at a time.
@@ -19,11 +20,21 @@ pub struct Scan {
     query: RangeQuery,
     more: bool,
     records: vec::IntoIter<Record>,
+    pub(super) wants_stamps: bool,
+    /// The stamps of the current page.
+    pub(super) stamps: Stamps,
 }
 
 impl Scan {
     pub(crate) fn new(client: Client, query: RangeQuery) -> Self {
-        Self { client, query, more: true, records: Vec::new().into_iter() }
+        Self {
+            client,
+            query,
+            more: true,
+            records: Vec::new().into_iter(),
+            wants_stamps: false,
+            stamps: Stamps::new(),
+        }
     }
 
     /// Returns the next key, or `None` after the last one.
@@ -57,8 +68,16 @@ impl Scan {
         if !self.more {
             return Ok(None);
         }
-        let response = self.client.range(self.query.clone()).await?;
-        let page = response.value;
+        let response = if self.wants_stamps {
+            Box::pin(self.client.read_stamped(Query::Range(self.query.clone()), decode::page)).await?
+        } else {
+            self.client
+                .range(self.query.clone())
+                .await?
+                .try_map(|page| Ok::<_, Error>((page, Stamps::new())))?
+        };
+        let (page, stamps) = response.value;
+        self.stamps = stamps;
         if self.query.revision == 0 {
             self.query.revision = response.revision;
         }

@@ -7,8 +7,9 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use futures_util::stream::{Stream, try_unfold};
 
-use self::poll::Watcher;
+use self::poll::{Polled, Watcher};
 use super::Client;
+use super::decode::{self, Stamps};
 use crate::command::{ChangeRecord, ChangeRecords, KeyValue};
 use crate::error::{Cause, Error, Problem};
 use crate::protocol::{Answer, WatchQuery};
@@ -51,6 +52,9 @@ pub struct Watch {
     /// A partially received update, to be completed by later responses.
     partial: Option<Update>,
     reports_progress: bool,
+    pub(super) wants_stamps: bool,
+    /// The stamps of the updates that have not been returned yet.
+    pub(super) stamps: Stamps,
 }
 
 impl Watch {
@@ -61,6 +65,8 @@ impl Watch {
             ready: VecDeque::new(),
             partial: None,
             reports_progress: false,
+            wants_stamps: false,
+            stamps: Stamps::new(),
         }
     }
 
@@ -174,11 +180,17 @@ impl Watch {
 
     /// Sends one watch request and queues any changes in the response for [`next`](Self::next).
     pub(crate) async fn poll(&mut self) -> Result<(), Error> {
-        let Response { value: (answer, tail), .. } = self.watcher.long_poll(&self.query).await?;
+        let polled = self.watcher.long_poll(&self.query, self.wants_stamps).await?;
+        let Response { value: Polled { answer, mut tail, has_stamps }, .. } = polled;
         let unexpected = || Problem::Unexpected { expected: "changes" };
         let Answer::Changes { count, next, after } = answer else {
             return Err(invalid_response(unexpected()));
         };
+        if has_stamps && count > 0 {
+            let (stamps, records) = decode::stamps(&tail).map_err(invalid_response)?;
+            self.stamps.extend(stamps);
+            tail = records;
+        }
         let changes = ChangeRecords::new(&tail).collect::<Result<Vec<_>, _>>();
         let changes = changes.map_err(|error| invalid_response(Problem::Page(error)))?;
         if changes.len() != count as usize || next < self.query.revision {

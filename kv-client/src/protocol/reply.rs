@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ChangeRefusal, LeaseStatus, MoveRefusal, ProtocolRange};
+use super::{ChangeRefusal, LeaseStatus, MoveRefusal, ProtocolRange, TimeError};
 use crate::command::{AccessError, CommandError, KeyMeta, Outcome};
 
 /// The reply to one [`Request`](super::Request).
@@ -97,6 +97,8 @@ pub enum Answer {
     /// The users and roles. The tail contains an [`AccessList`](crate::command::AccessList),
     /// encoded by postcard.
     Access,
+    /// The revision that was current at the requested time.
+    RevisionAt(Result<u64, TimeError>),
 }
 
 /// A member of the cluster.

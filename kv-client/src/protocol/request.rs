@@ -113,9 +113,40 @@ pub enum Body {
         #[serde(with = "serde_bytes")]
         public_key: Vec<u8>,
     },
+    /// Like [`Read`](Self::Read), but the reply's tail starts with a map from the revision of each returned version to its
+    /// [`Stamp`](super::Stamp), encoded by postcard.
+    StampedRead {
+        /// The required consistency.
+        consistency: Consistency,
+        /// The lowest revision that the responding node must have applied, or 0 for any.
+        min_revision: u64,
+        /// The keys to read.
+        query: Query,
+    },
+    /// Like [`Watch`](Self::Watch), with the same map for the revisions of the changes. A reply without changes has no map.
+    StampedWatch(WatchQuery),
+    /// Requests the revision that was current at a time.
+    RevisionAt {
+        /// The required consistency.
+        consistency: Consistency,
+        /// Milliseconds since 1970.
+        time_ms: u64,
+    },
 }
 
 impl Body {
+    /// Returns the same request without stamps, and whether this one asks for them.
+    #[must_use]
+    pub fn without_stamps(self) -> (Self, bool) {
+        match self {
+            Self::StampedRead { consistency, min_revision, query } => {
+                (Self::Read { consistency, min_revision, query }, true)
+            }
+            Self::StampedWatch(query) => (Self::Watch(query), true),
+            other => (other, false),
+        }
+    }
+
     /// Whether the request can change the state of the cluster. A request that can change the state
     /// may take effect even if the client gets an error.
     #[must_use]

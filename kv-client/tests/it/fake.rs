@@ -379,6 +379,12 @@ impl State {
                 let done = self.store.apply(*tag, 0, &Command::validate(&seen.command).unwrap());
                 Ok((Answer::Applied(done.outcome), done.results))
             }
+            Body::StampedRead { consistency, query, .. }
+                if is_leader || *consistency == Consistency::Serializable =>
+            {
+                let (answer, records) = self.store.read(query);
+                Ok((answer, [&encode_head(&[(); 0][..].to_vec()), &records[..]].concat().into()))
+            }
             Body::Read { query, .. } if is_leader => Ok(self.store.read(query)),
             Body::ChangeMembers { .. } if is_leader => Ok((Answer::MembersChanged, Bytes::new())),
             _ => Err(self.not_leader()),

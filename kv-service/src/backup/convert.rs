@@ -207,6 +207,8 @@ pub(crate) fn lost_passwords(backup: &Backup, has_root_password: bool) -> Vec<St
     users.filter(|name| !has_root_password || *name != ROOT).map(str::to_owned).collect()
 }
 
+pub(crate) const LOST_STAMPS: &str = "the time and the user of each change";
+
 /// Names the roles that have limits, which etcd lacks.
 pub(crate) fn lost_limits(backup: &Backup) -> Option<String> {
     let roles = Vec::from_iter(backup.store.access().limits().keys().map(|role| printable(role)));
@@ -240,6 +242,7 @@ fn restore_instructions(backup: &Backup, length: u64, has_root_password: bool) -
         let users = users.join(", ");
         text += &format!("\n  the passwords of {}: set new ones with etcdctl user passwd", printable(&users));
     }
+    text.extend(backup.store.has_stamps().then(|| format!("\n  {LOST_STAMPS}")));
     text.extend(lost_limits(backup).map(|limits| format!("\n  {limits}")));
     text.extend(certificate_warning(backup).map(|warning| format!("\n\n{warning}")));
     let revision = backup.store.stats().revision;

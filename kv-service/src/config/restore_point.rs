@@ -15,10 +15,6 @@ pub struct RestorePointArgs {
     #[arg(long, value_name = "REVISION", conflicts_with = "to_time", value_parser = clap::value_parser!(u64).range(1..))]
     pub to_revision: Option<u64>,
     /// Use the data as of this point in time, such as 2026-03-01T14:05:00Z, "2026-03-01 15:05 +01:00" or "20m ago"
-    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = parse_time)]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time::parse_now)]
     pub to_time: Option<SystemTime>,
-}
-
-pub(super) fn parse_time(text: &str) -> Result<SystemTime, &'static str> {
-    time::parse(text, SystemTime::now())
 }

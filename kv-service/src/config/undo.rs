@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use clap::Args;
 
-use super::restore_point::parse_time;
+use super::time;
 
 /// The options of `kvd snapshot plan-undo`.
 #[derive(Clone, Debug, Args)]
@@ -29,7 +29,7 @@ pub struct UndoArgs {
     #[arg(long, conflicts_with = "as_of_time")]
     pub(crate) as_of: Option<u64>,
     /// Time at which the unwanted changes ended
-    #[arg(long, allow_hyphen_values = true, value_parser = parse_time)]
+    #[arg(long, allow_hyphen_values = true, value_parser = time::parse_now)]
     pub(crate) as_of_time: Option<SystemTime>,
     /// The Kubernetes namespace to restore; --start is then the prefix of all Kubernetes keys
     #[arg(long)]
@@ -41,11 +41,14 @@ pub struct UndoArgs {
 #[command(about = None, long_about = None)]
 pub(crate) struct HistoryArgs {
     /// List the changes from this time on
-    #[arg(long, allow_hyphen_values = true, value_parser = parse_time)]
+    #[arg(long, allow_hyphen_values = true, value_parser = time::parse_now)]
     pub(crate) since: SystemTime,
     /// List only the changes before this revision
     #[arg(long)]
     pub(crate) before: u64,
+    /// List only the changes before this time
+    #[arg(long, allow_hyphen_values = true, value_parser = time::parse_now)]
+    pub(crate) before_time: Option<SystemTime>,
     /// List at most this many revisions, the newest first
     #[arg(long)]
     pub(crate) limit: u64,

@@ -163,8 +163,9 @@ fn shared_state(
     health: Health,
     workers: Workers,
 ) -> (Shared, Option<Journal>) {
-    let journal = config.backup.is_some().then(|| new_journal(host, config, memory));
-    let clock = ClusterClock::new(host.clock(), journal.as_ref().map(|journal| journal.clock().clone()));
+    let wall_clock = WallClock::new(host.system_clock(), host.clock());
+    let journal = config.backup.is_some().then(|| new_journal(wall_clock.clone(), config, memory));
+    let clock = ClusterClock::new(host.clock(), wall_clock);
     let quota = Quota::new(config.service.retention.quota);
     let activity = Arc::clone(memory.activity());
     let watches =
@@ -177,8 +178,7 @@ fn shared_state(
     )
 }
 
-fn new_journal(host: &impl BackupHost, config: &Config, memory: &Memory) -> Journal {
-    let clock = WallClock::new(host.system_clock(), host.clock());
+fn new_journal(clock: WallClock, config: &Config, memory: &Memory) -> Journal {
     let journal =
         Journal::new(clock).with_max_bytes(Limit::cap_buffer(config.memory.limit, MAX_JOURNAL_BYTES, 8));
     memory.lend_to(&journal);

@@ -74,6 +74,9 @@ pub(crate) fn export(
     ];
     let lost_limits = data.as_ref().and_then(|data| convert::lost_limits(&data.backup));
     lines.extend(lost_limits.map(|limits| format!("etcd has no limits, so the rollback loses {limits}.")));
+    if data.as_ref().is_some_and(|data| data.backup.store().has_stamps()) {
+        lines.push(format!("The rollback loses {}, which etcd does not record.", convert::LOST_STAMPS));
+    }
     lines.extend(data.as_ref().and_then(|data| convert::certificate_warning(&data.backup)));
     lines.extend(data.into_iter().flat_map(|data| data.warnings));
     Ok(lines)

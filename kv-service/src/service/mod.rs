@@ -28,7 +28,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_client::command::UserId;
-use kv_client::protocol::{Answer, Body, Consistency, Leader, Member, Reason, Refusal};
+use kv_client::protocol::{
+    Answer, BadRequest, Body, Consistency, Leader, Member, ProtocolRange, Reason, Refusal,
+};
 use parking_lot::Mutex;
 use raft_core::RoleName;
 use raft_core::error::{ProposeError, ReadError};
@@ -331,11 +333,22 @@ impl Service {
                 return self.write(identity, caller, command, share, reply);
             }
             Body::Read { consistency, min_revision, query } => {
-                let read = Read::new(ReadTarget::Query(query), user, share, reply);
+                let read =
+                    Read::new(ReadTarget::Query(query), user, share, reply).with_stamps(caller.wants_stamps);
                 let waits = !caller.no_revision_wait;
                 return self.read(read.with_consistency(consistency, min_revision).wait_for_revision(waits));
             }
-            Body::Watch(query) => self.watch(query, user, deadline, share, reply),
+            Body::Watch(query) => self.watch(query, caller, deadline, share, reply),
+            Body::StampedRead { .. } | Body::StampedWatch(_) => {
+                // The native protocol passes these as plain requests, with `Caller::wants_stamps`.
+                let undecodable = BadRequest::Undecodable { protocol: ProtocolRange::OURS };
+                reply.send(self.refused(Refusal::BadRequest(undecodable)));
+            }
+            Body::RevisionAt { consistency, time_ms } => {
+                let now_ms = self.parts.shared.clock.wall().now_ms();
+                let read = Read::new(ReadTarget::Time { time_ms, now_ms }, user, share, reply);
+                return self.read(read.with_consistency(consistency, 0));
+            }
             Body::RenewLease { lease } => self.renew_lease(lease, user, deadline, reply.in_task(share)),
             Body::Lease { lease, after } => self.show_lease(lease, after, user, reply.in_task(share)),
             Body::Leases { after } => self.list_leases(after, user, reply.in_task(share)),
@@ -380,6 +393,7 @@ impl Service {
             request.body,
             Body::Write { .. }
                 | Body::Read { .. }
+                | Body::RevisionAt { .. }
                 | Body::Watch(_)
                 | Body::Lease { .. }
                 | Body::Leases { .. }

@@ -59,6 +59,8 @@ pub(crate) struct Caller {
     pub(crate) wants_whole_results: bool,
     /// Whether a read-only transaction may read this node's possibly stale state.
     pub(crate) is_serializable: bool,
+    /// Whether reads and watches also return the time and the user of each revision.
+    pub(crate) wants_stamps: bool,
 }
 
 /// How a request can change the store.
@@ -185,7 +187,9 @@ impl Request {
     pub(super) fn reads_local_keys(&self) -> bool {
         let Caller { user, is_serializable, .. } = self.context.caller;
         let is_local = match &self.body {
-            Body::Read { consistency, .. } => *consistency == Consistency::Serializable,
+            Body::Read { consistency, .. } | Body::RevisionAt { consistency, .. } => {
+                *consistency == Consistency::Serializable
+            }
             Body::Write { .. } => is_serializable && self.effect == Effect::None,
             Body::Watch(query) => query.revision > 0,
             _ => false,
@@ -268,6 +272,7 @@ fn classify(
         Body::Watch(query) => {
             read_limits.check_range(&query.start, &query.end, &query.after).map(|()| Effect::None)?
         }
+        Body::RevisionAt { .. } => Effect::None,
         Body::ChangeAccess(change) => {
             return change.check().map(|()| (Effect::NoGrowth, costs, change.needed_version()));
         }

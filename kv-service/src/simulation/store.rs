@@ -14,6 +14,7 @@ mod limits;
 mod lock;
 mod oracle;
 mod server;
+mod stamps;
 mod usage;
 
 use std::io;

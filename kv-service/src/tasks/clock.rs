@@ -32,6 +32,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// How often a follower reads the wall clock. A step is accepted a minute after the node has noticed it, and that minute
+/// should pass before the node has to timestamp a write.
+const WALL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The cluster time, as a leader calculates it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ClusterTime {
@@ -98,18 +102,21 @@ impl ClusterTime {
 pub(crate) struct ClusterClock {
     time: Arc<Mutex<ClusterTime>>,
     clock: Clock,
-    /// Set only with continuous backup, which needs wall-clock timestamps in log entries.
-    wall: Option<WallClock>,
+    wall: WallClock,
 }
 
 impl ClusterClock {
-    pub(crate) fn new(clock: Clock, wall: Option<WallClock>) -> Self {
-        Self { clock, wall, ..Self::default() }
+    pub(crate) fn new(clock: Clock, wall: WallClock) -> Self {
+        Self { time: Arc::default(), clock, wall }
     }
 
     /// The wall-clock timestamp for an entry proposed now, in Unix milliseconds.
-    pub(crate) fn wall_ms(&self, cluster_version: impl FnOnce() -> Option<u32>) -> Option<u64> {
-        self.wall.as_ref().filter(|_| cluster_version() >= Some(VERSION_5))?.now_ms()
+    pub(crate) fn wall_ms(&self, cluster_version: Option<u32>) -> Option<u64> {
+        if cluster_version >= Some(VERSION_5) { self.wall.now_ms() } else { None }
+    }
+
+    pub(crate) const fn wall(&self) -> &WallClock {
+        &self.wall
     }
 
     /// The cluster time for an entry that is proposed now in `term`, in microseconds.
@@ -149,8 +156,7 @@ impl ClusterClock {
         body: Vec<u8>,
     ) -> Result<Applied<store::Applied>, ProposeError> {
         let envelope = Envelope { tag: None, user: UserId::CLUSTER, cluster_time_micros: self.micros(term) };
-        let version =
-            || node.observe().borrow().configuration.as_ref().map(|members| members.cluster_version());
+        let version = node.observe().borrow().configuration.as_ref().map(|members| members.cluster_version());
         let head = encode_header(&envelope, false, self.wall_ms(version));
         node.propose(node::Command { head, body: body.into() }).await
     }
@@ -185,13 +191,10 @@ pub(crate) async fn run(clock: ClusterClock, node: NodeHandle<Store>, max_step: 
             // counts as a suspension.
             _ = node.wait_applied(status.applied.index.next().min(status.raft.commit_index)).await;
         }
+        clock.wall.now_ms();
         // Only a leader has a cluster time to advance.
-        let changed = if is_leader {
-            timeout(TICK_INTERVAL, observed.changed()).await
-        } else {
-            Ok(observed.changed().await)
-        };
-        if let Ok(Err(_stopped)) = changed {
+        let interval = if is_leader { TICK_INTERVAL } else { WALL_CHECK_INTERVAL };
+        if let Ok(Err(_stopped)) = timeout(interval, observed.changed()).await {
             return;
         }
     }

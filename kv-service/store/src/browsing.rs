@@ -19,9 +19,9 @@ impl Store {
 }
 
 impl View<'_> {
-    pub fn list_level(&self, prefix: &[u8], from: &[u8], limit: usize) -> Level {
+    pub fn list_level(&self, prefix: &[u8], from: &[u8], limit: usize, revision: u64) -> Level {
         self.with_readable_ranges(prefix, |ranges| {
-            self.store.state.keys.list_level(prefix, ranges, from, limit)
+            self.store.state.keys.list_level(prefix, ranges, from, limit, revision)
         })
     }
 

@@ -5,7 +5,7 @@ use std::mem;
 use kv_client::command::{KeyValue, Limits};
 use raft_core::types::LogIndex;
 
-use super::keys::{Draft, Horizon, Keep, Keys, Loading, Version};
+use super::keys::{Draft, Horizon, Keep, Keys, Loading, Stamp, Version};
 use super::state::State;
 use super::{Access, Lease, Loaded, VERSION_3};
 
@@ -54,11 +54,16 @@ impl Builder {
             return Err(BuildError::Metadata { revision });
         }
         if self.begin_change(revision, pair.key)? {
-            self.state.keys.set(&mut self.draft, pair.key, |_| Version::new(self.loading.reduce(pair)));
+            self.state
+                .keys
+                .set(&mut self.draft, pair.key, |_| Version::new(self.loading.reduce(pair), Stamp::UNKNOWN));
             return Ok(());
         }
         self.state.keys.unload(pair.key);
-        self.state.keys.load(self.loading.reduce(pair)).ok_or(BuildError::Metadata { revision })
+        self.state
+            .keys
+            .load(self.loading.reduce(pair), Stamp::UNKNOWN)
+            .ok_or(BuildError::Metadata { revision })
     }
 
     pub fn delete(&mut self, revision: u64, key: &[u8]) -> Result<(), BuildError> {

@@ -11,7 +11,8 @@
 
 use std::ops::Range;
 
-use kv_client::command::{Command, CommandError, ENVELOPE_BYTES, Envelope, Field};
+use kv_client::Trigger;
+use kv_client::command::{Command, CommandError, ENVELOPE_BYTES, Envelope, Field, Target, UserId};
 use raft_core::block::{EntryKind, EntryRef};
 use smallvec::SmallVec;
 
@@ -21,7 +22,7 @@ const FLAGS_OFFSET: usize = 1;
 /// Flag: the client accepts large results, and needs each range in the transaction returned in full.
 const WHOLE_RESULTS: u8 = 1;
 
-/// Flag: the entry carries the wall-clock time of its proposal, which only the continuous backup reads.
+/// Flag: the entry carries the wall-clock time of its proposal, for stamps and the continuous backup.
 const WALL_TIME: u8 = 2;
 
 /// Flag: the entry has no session. Instead, [`TAG_RANGE`] holds the tag by which the node that accepted the write
@@ -52,7 +53,7 @@ pub const VERSION_6: u32 = 6;
 /// The first cluster version with limits for roles, and in which a lease records its granter.
 pub const VERSION_7: u32 = 7;
 
-/// The first cluster version that records the certificates of users.
+/// The first cluster version that records the certificates of users, and the time and user of each revision.
 pub const VERSION_8: u32 = 8;
 
 /// A decoded entry.
@@ -60,6 +61,8 @@ pub struct Entry<'a> {
     pub envelope: Envelope,
     pub wants_whole_results: bool,
     pub is_wide: bool,
+    /// The leader's wall-clock time, in milliseconds since 1970.
+    pub wall_ms: Option<u64>,
     pub command: Command<'a>,
 }
 
@@ -70,6 +73,7 @@ impl<'a> Entry<'a> {
             envelope,
             wants_whole_results,
             is_wide: Command::is_wide(command),
+            wall_ms: wall_ms_of(payload),
             command: Command::parse_wide(command)?,
         })
     }
@@ -139,12 +143,28 @@ pub fn timestamps_of(entry: &EntryRef<'_>) -> Timestamps {
     let Some((envelope, _, _)) = split(entry.payload).ok().filter(|_| entry.kind == EntryKind::Normal) else {
         return Timestamps::default();
     };
-    let time = entry.payload[ENVELOPE_BYTES..]
-        .first_chunk()
-        .filter(|_| entry.payload[FLAGS_OFFSET] & WALL_TIME != 0);
-    Timestamps {
-        cluster_micros: envelope.cluster_time_micros,
-        wall_ms: time.map(|bytes| u64::from_le_bytes(*bytes)),
+    Timestamps { cluster_micros: envelope.cluster_time_micros, wall_ms: wall_ms_of(entry.payload) }
+}
+
+/// The payload must have a valid envelope.
+fn wall_ms_of(payload: &[u8]) -> Option<u64> {
+    let time = payload[ENVELOPE_BYTES..].first_chunk().filter(|_| payload[FLAGS_OFFSET] & WALL_TIME != 0);
+    time.map(|bytes| u64::from_le_bytes(*bytes))
+}
+
+/// What causes the revision of a command.
+pub fn trigger_of(user: UserId, command: &Command<'_>) -> Trigger {
+    match command {
+        Command::ExpireLeases { .. } => Trigger::Expire,
+        Command::RevokeLease { .. } => Trigger::Revoke,
+        // The leader deletes the keys of a large lease in parts, each on condition that it still has that lease.
+        Command::Transaction(part)
+            if user == UserId::CLUSTER
+                && part.compare.iter().any(|key| matches!(key.target, Target::Lease(_))) =>
+        {
+            Trigger::Expire
+        }
+        _ => Trigger::Write,
     }
 }
 

@@ -3,12 +3,14 @@
 
 use std::borrow::Cow;
 use std::io::{self, Write};
+use std::mem;
 use std::time::Duration;
 
 use kv_client::command::KeyValue;
 
 use super::keys::{Keys, Version, prefetch};
 use super::snapshot::{self, Records, Restorer};
+use super::stamp_records::StampWriter;
 use super::{KEY_OVERHEAD_BYTES, Keep, Loaded, RestoreError, Store};
 
 /// The lowest cluster version at which a node sends backups in etcd's format. Older binaries would mistake such a file for
@@ -62,19 +64,32 @@ impl Export {
 
     /// Visits the versions that were current at the start of the history, then every later change, in revision order.
     pub fn visit(&self, mut visit: impl FnMut(Record<'_>) -> io::Result<()>) -> io::Result<()> {
-        let history = self.store.state.keys.history().map(|change| &change.new);
-        prefetch::in_groups(self.base.iter().chain(history), |group| {
+        prefetch::in_groups(self.versions(), |group| {
             prefetch::metadata(group.iter().copied());
             prefetch::values(group.iter().copied());
             group.iter().try_for_each(|version| visit(Record::from_version(version)))
         })
     }
 
-    /// Writes a snapshot that omits the records produced by [`visit`](Self::visit).
+    fn versions(&self) -> impl Iterator<Item = &Version> {
+        self.base.iter().chain(self.store.state.keys.history().map(|change| &change.new))
+    }
+
+    /// Writes a snapshot that omits the records produced by [`visit`](Self::visit). In their place, a format with stamps
+    /// has one stamp for each of their revisions.
     pub fn write_without_keys(&self, out: &mut impl Write) -> io::Result<()> {
         let keys = &self.store.state.keys;
         let changes = keys.count_changes_after(keys.history_start());
-        snapshot::write(&self.store.state, out, |_| Ok((self.base.len() as u64, changes as u64)))
+        snapshot::write(&self.store.state, out, |out| {
+            let mut stamps = StampWriter::default();
+            let mut revision = 0;
+            for version in self.versions().take_while(|_| keys.has_stamps) {
+                if mem::replace(&mut revision, version.revision()) != revision {
+                    stamps.write(out, version.stamp())?;
+                }
+            }
+            Ok((self.base.len() as u64, changes as u64))
+        })
     }
 
     /// Records the duration of the export in the metrics.
@@ -97,17 +112,26 @@ fn base_versions(keys: &Keys) -> Vec<Version> {
 pub struct Import<'a> {
     restored: Restorer,
     remaining_records: Records<'a>,
+    /// The revision of the last record.
+    revision: u64,
 }
 
 impl<'a> Import<'a> {
     /// `without_keys` must supply the output of [`Export::write_without_keys`].
     pub fn new(without_keys: &'a mut dyn io::Read, keep: Keep) -> Result<Self, RestoreError> {
         let mut remaining_records = Records::new(without_keys);
-        Ok(Self { restored: Restorer::new(&remaining_records.next()?, keep)?, remaining_records })
+        Ok(Self {
+            restored: Restorer::new(&remaining_records.next()?, keep)?,
+            remaining_records,
+            revision: 0,
+        })
     }
 
     /// Adds the next record. Returns `None` if it is inconsistent with the history so far.
     pub fn add(&mut self, record: Record<'_>) -> Option<()> {
+        if mem::replace(&mut self.revision, record.revision()) != record.revision() {
+            self.restored.read_next_stamp(&mut self.remaining_records).ok()?;
+        }
         match record {
             Record::Put(pair) => self.restored.add_version(pair),
             Record::Delete { revision, key } => self.restored.add_deletion(revision, key),

@@ -238,7 +238,7 @@ pub(super) fn read(first: &Record<'_>, mut records: Records<'_>) -> Result<State
 /// Adds one record of a snapshot. Returns `None` if the record is invalid.
 fn add_record(state: &mut State, record: &Record<'_>) -> Option<()> {
     match record.kind {
-        record::KEY => state.keys.load(decode_pair(&record.body)?),
+        record::KEY => state.keys.load(decode_pair(&record.body)?, crate::keys::Stamp::UNKNOWN),
         record::SESSION => {
             let [id, lowest, last_active] = decode_numbers(&record.body)?;
             state.sessions.push(id, UserId::NONE, lowest, last_active)

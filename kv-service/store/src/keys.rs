@@ -14,6 +14,7 @@ mod loading;
 pub(super) mod prefetch;
 mod queue;
 mod relocation;
+mod stamp;
 mod tree;
 mod version;
 
@@ -21,6 +22,7 @@ use std::cmp::Ordering;
 use std::iter;
 use std::ops::{Bound, RangeInclusive};
 
+use kv_client::TimeError;
 use kv_client::command::{KeyMeta, KeyRange, KeyValue, Keys as Selection};
 
 use super::hash::HashSum;
@@ -35,6 +37,7 @@ pub(super) use leases::{Leases, granter_id};
 pub use loading::Keep;
 pub(super) use loading::Loading;
 pub use relocation::Relocation;
+pub(super) use stamp::{Author, Stamp};
 use tree::{Bounds, Tree};
 pub(super) use version::Version;
 
@@ -45,7 +48,7 @@ const FIRST_REVISION: u64 = 1;
 pub const KEY_OVERHEAD_BYTES: u64 = 100;
 
 /// The memory overhead of a deleted key: its tombstone, history entry and tree slot, excluding the key bytes.
-const DELETED_KEY_BYTES: u64 = 144;
+const DELETED_KEY_BYTES: u64 = 160;
 
 /// A version is *large* if it has more bytes than this.
 const LARGE_VERSION_BYTES: u64 = 16 << 10;
@@ -56,7 +59,7 @@ const SAMPLE_SIZE: usize = 32;
 /// All keys with their versions, history and leases. A clone takes constant time: both copies share
 /// their memory until one of them changes.
 ///
-/// Invariant (sums): `sum`, `bytes`, `key_bytes` and `large_bytes` are calculated from exactly the versions in `live`.
+/// Invariant (sums): `sum`, `stamp_sum`, `bytes`, `key_bytes` and `large_bytes` are calculated from exactly the versions in `live`.
 ///
 /// Invariant (gone): `tombstones` contains all keys that do not exist now, but were deleted after the
 /// start of the history.
@@ -76,6 +79,10 @@ pub(super) struct Keys {
     /// The quota that all puts have needed, ignoring what they have replaced. Not part of the replicated state.
     put_bytes: u64,
     sum: HashSum,
+    /// Kept apart from `sum`, which the etcd API reports, and which a rollback to etcd preserves.
+    pub(super) stamp_sum: HashSum,
+    /// Whether any revision has ever had a stamp.
+    pub(super) has_stamps: bool,
 }
 
 impl Default for Keys {
@@ -99,6 +106,8 @@ impl Keys {
             large_bytes: 0,
             put_bytes: 0,
             sum: HashSum::default(),
+            stamp_sum: HashSum::default(),
+            has_stamps: false,
         }
     }
 
@@ -235,6 +244,7 @@ impl Keys {
     /// Ends the revision of `draft`. If the draft contains no changes, the revision of the store
     /// stays the same.
     pub(super) fn commit(&mut self, draft: Draft) {
+        self.has_stamps |= draft.stamp.is_known() && !draft.is_empty();
         self.changes.commit(draft);
     }
 
@@ -248,13 +258,14 @@ impl Keys {
         lease: Option<u64>,
     ) -> Option<&'d Version> {
         let revision = draft.revision;
+        let stamp = draft.stamp.clone();
         self.set(draft, key, |old| {
             let absent = KeyMeta { create_revision: revision, mod_revision: 0, version: 0, lease: 0 };
             let meta = old.map_or(absent, Version::meta);
             let lease = lease.unwrap_or(meta.lease);
             let meta = KeyMeta { mod_revision: revision, version: meta.version + 1, lease, ..meta };
             let value = value.or_else(|| old.map(Version::value)).unwrap_or_default();
-            Version::new(KeyValue { meta, key, value })
+            Version::new(KeyValue { meta, key, value }, stamp)
         })
     }
 
@@ -279,7 +290,7 @@ impl Keys {
     pub(super) fn delete<'d>(&mut self, draft: &'d mut Draft, key: &[u8]) -> Option<&'d Version> {
         let old = self.live.remove(key)?;
         self.account_for_change(key, Some(&old), None);
-        let (_, tombstone) = self.tombstones.set(key, |_| Version::tombstone(key, draft.revision));
+        let (_, tombstone) = self.tombstones.set(key, |_| draft.tombstone(key));
         let changed_at = old.revision();
         draft.add(Some(old), tombstone, changed_at)
     }
@@ -292,7 +303,7 @@ impl Keys {
         }
         let may_be_missing = draft.revision == self.oldest_revision() && u16::try_from(key.len()).is_ok();
         (may_be_missing && self.tombstones.get(key).is_none()).then(|| {
-            let (_, tombstone) = self.tombstones.set(key, |_| Version::tombstone(key, draft.revision));
+            let (_, tombstone) = self.tombstones.set(key, |_| draft.tombstone(key));
             draft.add(None, tombstone, 0);
         })
     }
@@ -307,8 +318,8 @@ impl Keys {
     /// Adds the version that a key had at the start of the history. Returns `None` if the
     /// version is newer than that revision, or if the key already has a version or a tombstone.
     /// After such a failure, `self` is inconsistent, and the caller must discard it.
-    pub(super) fn load(&mut self, pair: KeyValue<'_>) -> Option<()> {
-        let (old, new) = self.live.set(pair.key, |_| Version::new(pair));
+    pub(super) fn load(&mut self, pair: KeyValue<'_>, stamp: Stamp) -> Option<()> {
+        let (old, new) = self.live.set(pair.key, |_| Version::new(pair, stamp));
         self.account_for_change(pair.key, old.as_ref(), Some(&new));
         let is_first = old.is_none() && self.tombstones.get(pair.key).is_none();
         (is_first && new.revision() <= self.history_start()).then_some(())
@@ -356,6 +367,17 @@ impl Keys {
         after: &[u8],
     ) -> impl Iterator<Item = &'a Change> + use<'a> {
         self.changes.iter_from(revision, after)
+    }
+
+    /// The stamp of a revision whose changes are in the history.
+    pub(super) fn stamp_of(&self, revision: u64) -> Option<&Stamp> {
+        let first = &self.changes_in_write_order(revision, 0).next()?.new;
+        (first.revision() == revision).then(|| first.stamp())
+    }
+
+    /// See [`History::revision_at`].
+    pub(super) fn revision_at(&self, time_ms: u64, now_ms: Option<u64>) -> Result<u64, TimeError> {
+        self.changes.revision_at(self.oldest_revision(), time_ms, now_ms)
     }
 
     pub(super) fn revision(&self) -> u64 {
@@ -444,6 +466,7 @@ impl Keys {
         }
         if let Some(new) = new {
             self.sum.add_hash(new.hash());
+            self.stamp_sum.add_hash(new.stamp().hash(new.revision()));
             self.bytes += new.bytes();
             self.put_bytes += new.bytes() + KEY_OVERHEAD_BYTES;
             self.key_bytes += key.len() as u64;
@@ -456,6 +479,7 @@ impl Keys {
     /// Removes a version from the sums.
     fn subtract(&mut self, old: &Version) {
         self.sum.remove_hash(old.hash());
+        self.stamp_sum.remove_hash(old.stamp().hash(old.revision()));
         self.bytes -= old.bytes();
         self.key_bytes -= old.key().len() as u64;
         self.large_bytes -= large_bytes(old);

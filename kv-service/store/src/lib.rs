@@ -80,6 +80,8 @@ pub mod revision_clock;
 mod role_gauges;
 mod sessions;
 mod snapshot;
+mod stamp_records;
+mod stamps;
 mod state;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -113,7 +115,7 @@ pub use builder::Builder;
 use content::{Content, changes_to_release, compacts, key_of_put, parse};
 pub use entry::{
     Entry, MAX_HEADER_BYTES, VERSION_2, VERSION_3, VERSION_5, VERSION_6, VERSION_7, VERSION_8, encode_header,
-    non_transaction_command, set_tag, tag_of, timestamps_of,
+    non_transaction_command, set_tag, tag_of, timestamps_of, trigger_of,
 };
 pub use forecast::{HistoryGrowth, Purpose, RoleGrowth};
 pub use housekeeping::{Claim, Offer, Preloaded};
@@ -130,6 +132,7 @@ pub use record::SNAPSHOT_FORMAT;
 pub use role_gauges::RoleGauge;
 pub use sessions::MAX_SESSIONS;
 pub use snapshot::RestoreError;
+pub use stamps::Stamps;
 use state::State;
 pub use transaction::MAX_UNPAGED_BYTES;
 use transaction::{LongResults, Rules};

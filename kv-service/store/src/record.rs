@@ -19,11 +19,13 @@
 //!  10 limits   the limits of each role that has any, encoded by postcard (format 5)
 //!  11 granted  like a lease, followed by: XXH3-64 of the granter's name u64 (format 5)
 //!  12 certified the login id and the CA of each user that has certificates, encoded by postcard (format 6)
+//!  13 stamp    time u48 (ms since 1970, or 0) | trigger u8 (kv_client::Trigger) (format 7)
+//!  14 author   the name of the user in the following stamps, or nothing if they have none (format 7)
 //! 255 end      keys u64 | changes u64 | leases u64 | sessions u64 | replies u64 | state hash u128
 //! ```
 //! The alarms fill the rest of the header's body. All numbers are little-endian. The meaning of a kind or version never
 //! changes. Newer releases can only add kinds and versions. The header's version identifies the format of the whole
-//! snapshot or backup, so it increases whenever a record kind or version is added. Versions 5 and 6 have the body of version 3,
+//! snapshot or backup, so it increases whenever a record kind or version is added. Versions 5 to 7 have the body of version 3,
 //! and are written only for a state that needs their records. The number 4 belongs to compressed backups.
 
 use std::io::{self, Write};
@@ -46,6 +48,8 @@ pub(super) const REPLACED: u8 = 9;
 pub(super) const LIMITS: u8 = 10;
 pub(super) const GRANTED_LEASE: u8 = 11;
 pub(super) const CERTIFICATES: u8 = 12;
+pub(super) const STAMP: u8 = 13;
+pub(super) const AUTHOR: u8 = 14;
 pub(super) const END: u8 = 255;
 
 /// The format version of a record. Only the header record has higher versions, which are used from cluster version 2
@@ -53,7 +57,11 @@ pub(super) const END: u8 = 255;
 pub(super) const VERSION: u8 = 1;
 
 /// The newest header version, which identifies the snapshot format.
-pub const SNAPSHOT_FORMAT: u8 = 6;
+pub const SNAPSHOT_FORMAT: u8 = FORMAT_WITH_STAMPS;
+
+pub(super) const FORMAT_WITH_STAMPS: u8 = 7;
+
+pub(super) const FORMAT_WITH_CERTIFICATES: u8 = 6;
 
 /// The oldest format that has limits and granters.
 pub(super) const FORMAT_WITH_LIMITS: u8 = 5;

@@ -10,6 +10,8 @@
 //! without any lookups. The reader also accepts that version earlier in the stream, because the result is the same
 //! state.
 //!
+//! Since format 7, each version follows its [stamp](super::stamp_records).
+//!
 //! Since format 3, a revision's changes are stored in execution order, and a key may appear more than once.
 //!
 //! The end record contains the counts of the other records, and the state hash. A restore compares
@@ -31,6 +33,7 @@ use raft_core::types::LogIndex;
 use super::alarms::Alarms;
 use super::keys::prefetch::{self, PREFETCH_BATCH};
 use super::keys::{Draft, Horizon, Keep, Keys, Loading, Version};
+use super::stamp_records::{StampReader, StampWriter};
 use super::state::State;
 use super::{Access, Applied, CopyGuard, Lease, Loaded, VERSION_3, record};
 
@@ -85,12 +88,14 @@ pub(super) fn write<W: Write>(
 /// number of changes since then.
 fn write_keys(keys: &Keys, out: &mut impl Write) -> io::Result<(u64, u64)> {
     let (mut base, mut changes) = (0, 0);
+    let mut stamps = StampWriter::default();
     let is_before_history = |version: &&Version| version.revision() <= keys.history_start();
     prefetch::in_groups(keys.current(), |group| -> io::Result<()> {
         prefetch::metadata(group.iter().copied());
         let versions: ArrayVec<_, PREFETCH_BATCH> = group.iter().copied().filter(is_before_history).collect();
         prefetch::values(versions.iter().copied());
         for version in versions {
+            stamps.update(out, version.stamp())?;
             record::write_pair(out, record::KEY, &version.pair())?;
             base += 1;
         }
@@ -103,9 +108,11 @@ fn write_keys(keys: &Keys, out: &mut impl Write) -> io::Result<(u64, u64)> {
         prefetch::values(versions);
         for (old, new) in group {
             if let Some(old) = old {
+                stamps.update(out, old.stamp())?;
                 record::write_pair(out, record::REPLACED, &old.pair())?;
                 base += 1;
             }
+            stamps.update(out, new.stamp())?;
             match new.is_tombstone() {
                 true => out.write_all(&record::delete(new.revision(), new.key()))?,
                 false => record::write_pair(out, record::PUT, &new.pair())?,
@@ -211,6 +218,7 @@ fn decode_header(record: &Record<'_>) -> Option<(State, u64)> {
     state.keys = Keys::starting_at(start);
     state.keys.horizon = Horizon { oldest, unwatchable_through };
     state.keys.oldest_when_loaded = oldest;
+    state.keys.has_stamps = record.version >= record::FORMAT_WITH_STAMPS;
     state.cluster_version = cluster_version.try_into().ok()?;
     let version_matches = match record.version {
         record::FORMAT_WITH_LIMITS..=record::SNAPSHOT_FORMAT => state.cluster_version >= VERSION_3,
@@ -229,6 +237,7 @@ pub(super) struct Restorer {
     revision: u64,
     /// The changes read so far for the current revision.
     draft: Draft,
+    stamps: StampReader,
     /// The numbers of keys, changes, leases, sessions and replies that were read.
     counts: [u64; 5],
 }
@@ -239,6 +248,7 @@ impl Restorer {
         Ok(Self {
             draft: state.draft(),
             loading: Loading::new(keep),
+            stamps: StampReader::default(),
             history_start: state.keys.history_start(),
             state,
             revision,
@@ -255,16 +265,11 @@ impl Restorer {
         loop {
             let record = records.next()?;
             if record.kind != record::END {
-                self.add(&record).ok_or_else(|| {
-                    record.malformed(
-                        "users, keys, changes, leases, then sessions with their replies, each in ascending \
-                         order, then the end record",
-                    )
-                })?;
+                self.add_checked(&record)?;
                 continue;
             }
             let (expected, hash) = decode_end(&record.body).ok_or_else(|| record.malformed("the end"))?;
-            let Self { draft, mut state, mut loading, history_start, revision, counts } = self;
+            let Self { draft, mut state, mut loading, history_start, revision, counts, .. } = self;
             state.keys.commit(draft);
             loading.after_commit(&mut state.keys);
             let history_bytes = loading.finish(&mut state.keys);
@@ -278,6 +283,27 @@ impl Restorer {
             records.check_only_padding_remains(state.applied)?;
             return Ok(Loaded::new(state, &loading, history_bytes));
         }
+    }
+
+    /// Adds the records up to and including the next stamp, if this format has stamps.
+    pub(super) fn read_next_stamp(&mut self, records: &mut Records<'_>) -> Result<(), RestoreError> {
+        while self.state.keys.has_stamps {
+            let record = records.next()?;
+            self.add_checked(&record)?;
+            if record.kind == record::STAMP {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn add_checked(&mut self, record: &Record<'_>) -> Result<(), RestoreError> {
+        self.add(record).ok_or_else(|| {
+            record.malformed(
+                "users, keys, changes, leases, then sessions with their replies, each in ascending order, then the \
+                 end record",
+            )
+        })
     }
 
     /// Adds a version supplied from outside the record stream. Versions must be added in revision order.
@@ -318,6 +344,8 @@ impl Restorer {
                 self.state.set_access(access);
                 return is_next.then_some(());
             }
+            record::STAMP if self.state.keys.has_stamps => return self.stamps.read_stamp(&record.body),
+            record::AUTHOR if self.state.keys.has_stamps => return self.stamps.read_author(&record.body),
             record::KEY => 0,
             record::REPLACED | record::PUT | record::DELETE => 1,
             record::LEASE | record::GRANTED_LEASE => 2,
@@ -373,12 +401,13 @@ impl Restorer {
         if pair.meta.mod_revision > self.history_start {
             return None;
         }
-        self.state.keys.load(self.loading.reduce(pair))
+        self.state.keys.load(self.loading.reduce(pair), self.stamps.current.clone())
     }
 
     fn put(&mut self, pair: KeyValue<'_>) -> Option<()> {
         self.begin_change(pair.meta.mod_revision, pair.key)?;
-        self.state.keys.set(&mut self.draft, pair.key, |_| Version::new(self.loading.reduce(pair)));
+        let version = Version::new(self.loading.reduce(pair), self.draft.stamp.clone());
+        self.state.keys.set(&mut self.draft, pair.key, |_| version);
         Some(())
     }
 
@@ -394,6 +423,9 @@ impl Restorer {
             let next = Draft::after(&self.draft);
             self.state.keys.commit(mem::replace(&mut self.draft, next));
             self.loading.after_commit(&mut self.state.keys);
+        }
+        if self.draft.is_empty() {
+            self.draft.stamp = self.stamps.current.clone();
         }
         let is_in_order = self.draft.keeps_order || self.draft.last_key().is_none_or(|last| last < key);
         (revision == self.draft.revision && is_in_order).then_some(())
@@ -468,7 +500,7 @@ impl<'a> Records<'a> {
         let mut head = [0; record::HEAD_BYTES];
         self.reader.read_exact(&mut head).map_err(read_error)?;
         let [kind, version, length @ ..] = head;
-        let known = matches!(kind, record::HEADER..=record::CERTIFICATES | record::END);
+        let known = matches!(kind, record::HEADER..=record::AUTHOR | record::END);
         let newest = if kind == record::HEADER { record::SNAPSHOT_FORMAT } else { record::VERSION };
         if !known || !(record::VERSION..=newest).contains(&version) {
             return Err(RestoreError::Newer { number, kind, version });

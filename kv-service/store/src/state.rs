@@ -1,6 +1,7 @@
 //! The replicated state, and how each command changes it. A snapshot contains all of this state, and the state hash covers
 //! everything except the history.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,9 +13,10 @@ use raft_core::types::{EntryId, LogIndex};
 
 use super::access::{Access, Rights};
 use super::alarms::Alarms;
-use super::entry::{Entry, VERSION_2, VERSION_3, VERSION_5, VERSION_7};
+use super::entry::{Entry, VERSION_2, VERSION_3, VERSION_5, VERSION_7, VERSION_8, trigger_of};
 use super::hash::HashSum;
-use super::keys::{Draft, Horizon, Keys, granter_id};
+use super::keys::{Author, Draft, Horizon, Keys, Stamp, granter_id};
+use super::revision_clock::MIN_PLAUSIBLE_TIME_MS;
 use super::sessions::{Admission, Sessions};
 use super::transaction::{LongResults, MAX_UNPAGED_BYTES, Rules};
 use super::{Activity, AlarmCommand, Applied, Lease, Stats, record, transaction};
@@ -37,6 +39,8 @@ pub(super) struct State {
     pub(super) access: Arc<Access>,
     /// The hash of the encoded `access` field, or 0 if there was never a user.
     pub(super) access_sum: HashSum,
+    /// The name of each user in `access`, as stamps share it.
+    pub(super) authors: Arc<BTreeMap<UserId, Author>>,
     pub(super) alarms: Alarms,
     /// Local counters, excluded from snapshots and the state hash.
     pub(super) activity: Arc<Activity>,
@@ -56,7 +60,7 @@ impl State {
         id: EntryId,
         parsed: &Parsed<'_>,
     ) -> Result<Applied, CommandError> {
-        let Entry { envelope, wants_whole_results, is_wide, command } = match parsed {
+        let Entry { envelope, wants_whole_results, is_wide, wall_ms, command } = match parsed {
             // Before cluster version 3, snapshots cannot represent a wide transaction (one that may change a key several
             // times).
             Ok(Entry { is_wide: true, .. }) if self.cluster_version < VERSION_3 => {
@@ -79,6 +83,7 @@ impl State {
         let mut rules = Rules::new(long_results);
         rules.is_wide = *is_wide;
         rules.is_version_3 = self.cluster_version >= VERSION_3;
+        rules.stamp = self.stamp(user, *wall_ms, command);
         if *wants_whole_results {
             rules.max_built_bytes = self.activity.memory.awaited_bytes().max(MAX_RESULT_BYTES);
         }
@@ -94,6 +99,15 @@ impl State {
                 applied
             }
         })
+    }
+
+    fn stamp(&self, user: UserId, wall_ms: Option<u64>, command: &Command<'_>) -> Stamp {
+        // A restored cluster starts at a lower version, but only binaries that know stamps can load its state.
+        if self.cluster_version < VERSION_8 && !self.keys.has_stamps {
+            return Stamp::UNKNOWN;
+        }
+        let time_ms = wall_ms.filter(|time_ms| *time_ms >= MIN_PLAUSIBLE_TIME_MS);
+        Stamp::new(self.authors.get(&user).cloned(), time_ms, trigger_of(user, command))
     }
 
     fn check_rights(&self, user: UserId, command: &Command<'_>) -> Result<(), AccessError> {
@@ -151,13 +165,13 @@ impl State {
                 Outcome::LeaseUnknown { lease: *lease }
             }
             Command::RevokeLease { lease } => {
-                self.revoke_leases(&[*lease]);
+                self.revoke_leases(&[*lease], &rules.stamp);
                 Outcome::Done
             }
             Command::ExpireLeases { term: proposed_term, leases } => {
                 // Ignore a stale command: one that was created in one term but appended in another.
                 if *proposed_term == term.0 {
-                    self.expire_leases(leases);
+                    self.expire_leases(leases, &rules.stamp);
                 }
                 Outcome::Done
             }
@@ -197,11 +211,11 @@ impl State {
     }
 
     /// Revokes the leases, given as (id, log index of the grant). Skips an id that a newer lease has reused.
-    fn expire_leases(&mut self, leases: &[(u64, u64)]) {
+    fn expire_leases(&mut self, leases: &[(u64, u64)], stamp: &Stamp) {
         let granted = |id| self.keys.leases.get(id).map(|lease| lease.granted);
         let matching = leases.iter().filter(|(lease, entry)| granted(*lease) == Some(*entry));
         let matching: Vec<_> = matching.map(|(lease, _)| *lease).collect();
-        let expired = self.revoke_leases(&matching);
+        let expired = self.revoke_leases(&matching, stamp);
         self.activity.expired_leases.add(expired);
     }
 
@@ -213,9 +227,9 @@ impl State {
     }
 
     /// Revokes the given leases and returns how many existed.
-    fn revoke_leases(&mut self, leases: &[u64]) -> u64 {
+    fn revoke_leases(&mut self, leases: &[u64], stamp: &Stamp) -> u64 {
         let (keys_before, leases_before) = (self.keys.len(), self.keys.leases.len());
-        self.keys.revoke_leases(leases);
+        self.keys.revoke_leases(leases, stamp.clone());
         let ended = leases_before - self.keys.leases.len();
         self.activity.deletes.add(keys_before - self.keys.len());
         self.activity.ended_leases.add(ended);
@@ -283,10 +297,11 @@ impl State {
 
     pub(super) fn set_access(&mut self, access: Access) {
         self.access_sum = HashSum::from_record(&access.records());
+        self.authors = Arc::new(access.names().map(|(id, name)| (id, Author::new(name))).collect());
         self.access = Arc::new(access);
     }
 
-    /// The state hash, which covers the header, all current versions of keys, the leases, the users
+    /// The state hash, which covers the header, all current versions of keys with their stamps, the leases, the users
     /// and roles, and the sessions with their replies.
     pub(super) fn hash(&self) -> u128 {
         self.hash_with_history_from(self.keys.history_start())
@@ -296,6 +311,7 @@ impl State {
     pub(super) fn hash_with_history_from(&self, start: u64) -> u128 {
         let (keys, leases, sessions) = (self.keys.sum(), self.keys.leases.sum(), self.sessions.sum());
         (keys
+            + self.keys.stamp_sum
             + leases
             + sessions
             + self.access_sum
@@ -315,9 +331,11 @@ impl State {
             return record::header([applied, revision, oldest, time]);
         }
         let numbers = [applied, revision, oldest, time, start, watch_horizon, version.into()];
-        // A restored cluster starts at a lower version, but keeps its certificates, limits and granters.
-        let format = if !self.access.certificates().is_empty() {
-            record::SNAPSHOT_FORMAT
+        // A restored cluster starts at a lower version, but keeps its stamps, certificates, limits and granters.
+        let format = if self.keys.has_stamps {
+            record::FORMAT_WITH_STAMPS
+        } else if !self.access.certificates().is_empty() {
+            record::FORMAT_WITH_CERTIFICATES
         } else if !self.access.limits().is_empty() || self.keys.leases.has_granters() {
             record::FORMAT_WITH_LIMITS
         } else {

@@ -3,6 +3,7 @@ mod memory;
 mod random_logs;
 mod reading;
 mod snapshots;
+mod stamps;
 mod version_2;
 mod version_3;
 mod watching;

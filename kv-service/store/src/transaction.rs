@@ -18,7 +18,7 @@ use kv_client::command::{
 use smallvec::SmallVec;
 
 use super::Activity;
-use super::keys::{Draft, Keys, Version};
+use super::keys::{Draft, Keys, Stamp, Version};
 use super::query::Length;
 
 /// Result size limit for a write under `LongResults::Unpaged`, in bytes.
@@ -53,6 +53,8 @@ pub(super) struct Rules<'a> {
     pub(super) max_built_bytes: usize,
     /// Returns false to cancel a read-only transaction.
     pub(super) is_wanted: &'a dyn Fn() -> bool,
+    /// The stamp of the revision, if the command creates one.
+    pub(super) stamp: Stamp,
 }
 
 impl Rules<'_> {
@@ -63,6 +65,7 @@ impl Rules<'_> {
             is_version_3: false,
             max_built_bytes: usize::MAX,
             is_wanted: &|| true,
+            stamp: Stamp::UNKNOWN,
         }
     }
 
@@ -114,6 +117,7 @@ pub(super) fn run(
     let mut draft = keys.draft();
     let mut results = ResultWriter::with_limit(long_results.max_bytes()).keeping(rules.max_built_bytes);
     draft.keeps_order = rules.is_version_3;
+    draft.stamp = rules.stamp.clone();
     for step in &steps {
         match step {
             // The results are already too long and will be dropped, so further reads are pointless.

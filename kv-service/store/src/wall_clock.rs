@@ -1,7 +1,7 @@
-//! Wall-clock timestamps for the continuous backup, guarded against a wrong system clock.
+//! Wall-clock timestamps for revisions and the continuous backup, guarded against a wrong system clock.
 //!
-//! The node checks the system clock against its monotonic clock and against the backup target's clock. While either
-//! disagrees, the node issues no timestamps, so a point-in-time restore to those seconds fails instead of choosing the
+//! The node checks the system clock against its monotonic clock and against the clock of a backup target, if any. While either
+//! disagrees, the node issues no timestamps, so a read or a restore at those seconds fails instead of choosing the
 //! wrong state. A difference that persists for `ACCEPT_AFTER` is accepted.
 
 use std::fmt;
@@ -62,6 +62,12 @@ enum Verdict {
 impl fmt::Debug for WallClock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.state.fmt(f)
+    }
+}
+
+impl Default for WallClock {
+    fn default() -> Self {
+        Self::new(Arc::new(system_ms), Clock::default())
     }
 }
 

@@ -239,3 +239,33 @@ async fn without_a_quorum_the_page_says_that_its_data_can_be_outdated() {
     cluster.nodes[0].kill();
     page.wait_for_text(&["The node is not responding."]).await;
 }
+
+#[tokio::test]
+#[ignore = "needs chromium"]
+async fn each_change_shows_its_time_and_its_user_as_text() {
+    let Some((cluster, client, mut page)) = start(1).await else { return };
+    client.put("app/limit", "100").await.unwrap();
+    let root = users::enable_auth(&cluster).await;
+    let writer = "<i>oncall";
+    users::add_user(&cluster, writer, "app", &root);
+    users::client(&cluster, Some(writer)).put("app/limit", "0").await.unwrap();
+    users::client(&cluster, Some("root")).delete("app/limit").await.unwrap();
+
+    let login = users::login_args(&cluster, writer);
+    let arguments =
+        [&login.each_ref().map(String::as_str)[..], &["history", "app/limit", "-o", "json"]].concat();
+    let history = cluster.kvctl(&arguments).await.succeeds().out;
+    let lines = history.lines().zip(["root", writer, "(anonymous)"]).map(|(line, user)| {
+        let change: serde_json::Value = serde_json::from_str(line).unwrap();
+        format!("{} by {user}", change["time"].as_str().unwrap())
+    });
+    let lines = Vec::from_iter(lines);
+    let login = format!("{writer}:{}", users::password(writer));
+    page.visit(&url(&cluster, "prefix=app/"), Some(&login)).await;
+    page.wait_for_text(&[&lines[0], &lines[1], &lines[2]]).await;
+    page.visit(&url(&cluster, "key=app/limit&revision=3"), Some(&login)).await;
+    page.wait_for_text(&["Value at revision 3"]).await;
+    let facts = page.evaluate("document.querySelector('.facts').innerText").await;
+    assert!(facts.as_str().unwrap().contains(&lines[1]), "{facts}");
+    page.assert_fits_viewport("stamps").await;
+}

@@ -7,6 +7,7 @@ mod certificate_logins;
 mod contexts;
 mod expiry;
 mod first_start;
+mod incident;
 mod limits;
 mod names;
 mod neighbours;

@@ -37,6 +37,13 @@ fn prepend_to_path(dirs: Vec<PathBuf>) -> OsString {
     env::join_paths(dirs.into_iter().chain(others)).expect("the directories contain no colon")
 }
 
+/// Replaces each time, because no two runs print the same ones.
+fn without_times(text: &str) -> String {
+    let words =
+        text.split(' ').map(|word| if humantime::parse_rfc3339(word).is_ok() { "(time)" } else { word });
+    Vec::from_iter(words).join(" ")
+}
+
 #[tokio::test]
 #[ignore = "needs curl"]
 async fn the_commands_of_the_tutorial_work() {
@@ -57,9 +64,10 @@ async fn the_commands_of_the_tutorial_work() {
     assert!(result.status.success(), "{}\n{output}\n{errors}", result.status);
     // When its output is a pipe, kvctl prints no line break after a value. So the test searches for
     // substrings instead of whole lines.
+    let output = without_times(&output);
     let mut rest = &*output;
     for expected in code_blocks("output").into_iter().flat_map(str::lines) {
-        let found = rest.split_once(&expected.replace("127.0.0.", &network));
+        let found = rest.split_once(&without_times(expected).replace("127.0.0.", &network));
         rest = found.unwrap_or_else(|| panic!("missing: {expected:?}\n{output}\n{errors}")).1;
     }
 }

@@ -43,7 +43,7 @@ pub(crate) fn client(cluster: &Cluster, user: Option<&str>) -> Client {
 }
 
 /// Adds a user with `kvctl`, which reads the password from its standard input.
-fn add_user(cluster: &Cluster, name: &str, roles: &str, login: &[String]) {
+pub(crate) fn add_user(cluster: &Cluster, name: &str, roles: &str, login: &[String]) {
     let mut command = kvctl();
     command.args(["-e", &cluster.nodes[0].client, "--timeout", "20s", "user", "add", name]).args(login);
     if !roles.is_empty() {

@@ -3,7 +3,7 @@
 import { plural } from '../texts.js';
 import { read } from './api.js';
 import { SLASH, fromBase64, line } from './bytes.js';
-import { button, element, link, parameters, shortened } from './dom.js';
+import { button, element, link, parameters, shortened, stampText } from './dom.js';
 import { summary } from './kubernetes.js';
 import { undoControls } from './undo.js';
 
@@ -124,7 +124,7 @@ export class Changes {
 
   #row(found, origin) {
     const changes = found.count > found.first.length ? [this.#summary(found)] : found.first.map((one) => this.#change(found, one));
-    const row = element('li', element('span.revision', found.revision), element('div', ...changes));
+    const row = element('li', element('span.revision', found.revision), element('div', ...changes, element('p.note.stamp', stampText(found))));
     row.classList.toggle('stacked', found.revision.length > MOST_INLINE_DIGITS);
     row.dataset.revision = found.revision;
     row.toggleAttribute('aria-current', found.revision === this.#selected);

@@ -30,3 +30,8 @@ export function link(name, view, ...children) {
 const MOST_KEY_CHARS = 200;
 
 export const shortened = (text) => (text.length > MOST_KEY_CHARS ? `${text.slice(0, MOST_KEY_CHARS)}…` : text);
+
+const WITHOUT_USER = { expire: '(expiry)', write: '(anonymous)', revoke: '(anonymous)' };
+
+/** When and by whom a revision was written, as `kvctl history` shows it. */
+export const stampText = ({ time, user, trigger }) => `${time ?? 'unknown time'} by ${user ?? WITHOUT_USER[trigger] ?? 'unknown user'}`;

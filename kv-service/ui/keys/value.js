@@ -4,7 +4,7 @@ import { age, bytes, number, plural } from '../texts.js';
 import { read } from './api.js';
 import { formatJson, fromBase64, hexDump, line, readable, utf8 } from './bytes.js';
 import { diff } from './diff.js';
-import { button, element } from './dom.js';
+import { button, element, stampText } from './dom.js';
 import { decode, encryption, isProtobuf, isSecret, withoutManagedFields } from './kubernetes.js';
 
 /** Longer values appear after a click, because the browser needs seconds to lay them out. */
@@ -14,12 +14,13 @@ const FIRST_DIFF_LINES = 500;
 
 const fact = (name, text) => element('div', element('dt', name), element('dd', text));
 
-function facts(version, revision) {
+function facts(version, found) {
   const ttl = version.lease_ttl_ms === null ? 'ended' : `TTL ${age(version.lease_ttl_ms)}`;
   return element(
     'dl.facts',
     fact('Size', bytes(version.bytes.length)),
-    fact('Modified', `revision ${revision}`),
+    fact('Modified', `revision ${found.revision}`),
+    fact('Written', stampText(found)),
     fact('Created', `revision ${version.create_revision}`),
     fact('Version', number(version.version)),
     fact('Lease', version.lease === null ? 'none' : `${version.lease} (${ttl})`),
@@ -138,7 +139,7 @@ export class Value {
     }
     if (found.kind === 'delete') {
       const last = earlier ? [element('p.note', 'Its last value was:'), ...this.#block(await this.#load(earlier.revision))] : [];
-      return [title(`Deleted at revision ${found.revision}`), ...last];
+      return [title(`Deleted at revision ${found.revision}`), element('p.note.stamp', stampText(found)), ...last];
     }
     const version = await this.#load(found.revision);
     const body = element('div');
@@ -156,7 +157,7 @@ export class Value {
       tabs.append(Object.assign(button(name, () => choose((this.#form = name))), { disabled: !forms[name] }));
     }
     await choose([this.#form, revision !== null && 'Diff', naturalForm(version)].find((name) => forms[name]));
-    return [title(revision === null ? 'Current value' : `Value at revision ${found.revision}`, tabs), facts(version, found.revision), body];
+    return [title(revision === null ? 'Current value' : `Value at revision ${found.revision}`, tabs), facts(version, found), body];
   }
 
   #block(version) {

@@ -2,12 +2,13 @@
 //!
 //! `release` builds the old binaries, `nodes` runs the cluster, and `data` fills it. During the upgrade, `writers`
 //! keeps writing and reading, partly through the JSON `gateway`, and `subcommands` tests `kvctl` against nodes of the
-//! other version. `trial` tests rolling back.
+//! other version. `incident` tests the times and users of revisions afterwards, and `trial` tests rolling back.
 //!
 //! All files are written to `upgrade/` under the target directory. The logs remain there after a failure.
 
 mod data;
 mod gateway;
+mod incident;
 mod nodes;
 mod release;
 mod subcommands;
@@ -87,6 +88,7 @@ fn test(dir: &Path, bin_dirs: BinDirs<'_>) -> Result<()> {
     retry_until("the cluster version is the newest one", || check_newest_version(&nodes, new))?;
     subcommands::check(&nodes.kvctl(old), "old-to-new", dir).context("old kvctl, new nodes")?;
     check_cluster(&nodes, bin_dirs, &data, &written).context("upgraded cluster")?;
+    incident::play(&nodes.kvctl(new), dir).context("incident after the upgrade")?;
     drop(nodes);
 
     let mut restored = Nodes::plan(&dir.join("restored"), 1, RESTORED_PORT, CliMode::Kvd)?;

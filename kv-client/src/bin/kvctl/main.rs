@@ -38,6 +38,7 @@ mod run;
 mod shell;
 mod signals;
 mod state_dir;
+mod times;
 mod tokenizer;
 mod value;
 

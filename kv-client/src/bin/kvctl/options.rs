@@ -2,17 +2,19 @@
 
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::{Args, ValueEnum};
-use kv_client::ReadOptions;
 use kv_client::internal::input::arguments::{trim, without_return};
+use kv_client::internal::time::parse_now;
 use kv_client::protocol::Credentials;
 use kv_client::tls::{Servers, Tls};
+use kv_client::{Client, ReadOptions};
 use raft_net::connector::UNIX_PREFIX;
 use raft_net::internal::split_host_port;
 
 use crate::format;
+use crate::times::revision_at;
 
 /// The minimum timeout for optional steps (see [`Global::grace`]). A shorter `--timeout` overrides it.
 pub(crate) const MIN_GRACE: Duration = Duration::from_secs(1);
@@ -211,19 +213,27 @@ impl ConsistencyArgs {
 #[derive(Debug, Args)]
 pub(crate) struct ReadArgs {
     #[command(flatten)]
-    freshness: ConsistencyArgs,
+    pub(crate) freshness: ConsistencyArgs,
     /// Read at this past revision, unless it has been compacted
     #[arg(long = "rev", value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     revision: u64,
+    /// Read at this past time (2026-03-01T14:05:00Z, "2h ago"), unless it has been compacted
+    #[arg(long, value_name = "TIME", conflicts_with = "revision", allow_hyphen_values = true, value_parser = parse_now)]
+    at: Option<SystemTime>,
 }
 
 impl ReadArgs {
-    pub(crate) fn options(&self, global: &Global) -> ReadOptions {
-        ReadOptions {
+    /// Resolves a time once, so that all pages of a read show the same revision.
+    pub(crate) async fn options(&self, client: &Client, global: &Global) -> anyhow::Result<ReadOptions> {
+        let mut options = ReadOptions {
             consistency: self.freshness.consistency(global),
             revision: self.revision,
             min_revision: 0,
+        };
+        if let Some(time) = self.at {
+            options.revision = revision_at(&client.clone().with_reads(options), time, "--rev").await?;
         }
+        Ok(options)
     }
 }
 

@@ -23,6 +23,7 @@ use crate::client::perform::is_final;
 use crate::command::Limits;
 use crate::connection::deadline::Deadline;
 use crate::connection::timeouts::Timeouts;
+use crate::connection::{Connection, RequestError};
 use crate::error::{Cause, Error};
 use crate::protocol::{Answer, Body, WatchQuery};
 use crate::response::Response;
@@ -99,8 +100,16 @@ pub(crate) struct Watcher {
     in_flight: Option<PollFuture>,
 }
 
+/// The response to a long poll.
+pub(crate) struct Polled {
+    pub(super) answer: Answer,
+    pub(super) tail: Bytes,
+    /// Whether the node was asked for stamps, and knows that request.
+    pub(super) has_stamps: bool,
+}
+
 /// The updated `next_endpoint`, and the result of the request.
-type PollOutput = (usize, Result<Response<(Answer, Bytes)>, Error>);
+type PollOutput = (usize, Result<Response<Polled>, Error>);
 type PollFuture = Pin<Box<dyn Future<Output = PollOutput> + Send>>;
 
 impl Watcher {
@@ -117,13 +126,18 @@ impl Watcher {
     /// # Errors
     /// Fails on a non-retryable error, such as a compacted revision, or if every node has a permanent problem, such as an
     /// incompatible protocol version.
-    pub(crate) async fn long_poll(&mut self, query: &WatchQuery) -> Result<Response<(Answer, Bytes)>, Error> {
+    pub(crate) async fn long_poll(
+        &mut self,
+        query: &WatchQuery,
+        wants_stamps: bool,
+    ) -> Result<Response<Polled>, Error> {
         let begin = || -> PollFuture {
             Box::pin(long_poll(
                 self.client.clone(),
                 Weak::clone(&self.parent_cluster),
                 self.next_endpoint,
                 query.clone(),
+                wants_stamps,
             ))
         };
         let (next_endpoint, result) = self.in_flight.get_or_insert_with(begin).await;
@@ -151,11 +165,13 @@ async fn long_poll(
     parent_cluster: Weak<Cluster>,
     mut next_endpoint: usize,
     query: WatchQuery,
+    wants_stamps: bool,
 ) -> PollOutput {
     if let Err(error) = Limits::READS.check_range(&query.start, &query.end, &query.after) {
         return (next_endpoint, Err(Error::NotApplied(Cause::Invalid(error))));
     }
-    let body = Body::Watch(query);
+    let stamped = wants_stamps.then(|| Body::StampedWatch(query.clone()));
+    let plain = Body::Watch(query);
     // `permanent_failures` counts consecutive failures only.
     let (mut permanent_failures, mut has_logged_in, first_endpoint) = (0, false, next_endpoint);
     let mut connect_wait = CONNECT_WAIT;
@@ -163,9 +179,7 @@ async fn long_poll(
         let nodes = client.cluster.nodes();
         let node = &nodes[next_endpoint % nodes.len()];
         let result = match client.connect(node, Deadline::after(connect_wait)).await {
-            Ok(connection) => {
-                connection.query(&body, Timeouts::extensible(Deadline::after(POLL_TIMEOUT))).await
-            }
+            Ok(connection) => poll_node(&connection, stamped.as_ref(), &plain).await,
             Err(failed) => Err(failed),
         };
         let problem = match result {
@@ -188,6 +202,24 @@ async fn long_poll(
             }
             // Add jitter, so that many watches do not retry at the same time.
             sleep(crate::jitter::within(MAX_RETRY_DELAY / 2..=MAX_RETRY_DELAY)).await;
+        }
+    }
+}
+
+/// Sends the `plain` request unless there is a `stamped` one that the node's release knows. Each node is asked anew,
+/// because a watch can outlive an upgrade.
+async fn poll_node(
+    connection: &Connection,
+    stamped: Option<&Body>,
+    plain: &Body,
+) -> Result<Response<Polled>, RequestError> {
+    let mut stamped = stamped;
+    loop {
+        let timeouts = Timeouts::extensible(Deadline::after(POLL_TIMEOUT));
+        let has_stamps = stamped.is_some();
+        match connection.query(stamped.unwrap_or(plain), timeouts).await {
+            Err(failed) if has_stamps && failed.problem.is_unknown_request() => stamped = None,
+            response => return response?.try_map(|(answer, tail)| Ok(Polled { answer, tail, has_stamps })),
         }
     }
 }

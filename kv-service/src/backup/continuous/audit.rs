@@ -1,11 +1,12 @@
-//! Finds who changed some keys and when, for `kvctl history --since`. The store forgets both, but each log entry in the
-//! continuous backup has them.
+//! Finds who changed some keys and when, for `kvctl history --since`. The store forgets a change at the next compaction, but the
+//! continuous backup has the user and the time in each log entry.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
 
-use kv_client::command::{Command, Target, UserId};
-use kv_client::internal::undo::{Audit, AuditedRevision};
+use kv_client::Trigger;
+use kv_client::command::UserId;
+use kv_client::internal::undo::{Audit, AuditedRevision, deletion_event};
 
 use super::catalog::Chain;
 use super::entries::Entries;
@@ -17,7 +18,7 @@ use crate::config::time::{Time, display_restore_point};
 use crate::config::undo::{HistoryArgs, UndoArgs};
 use crate::store::export::Record;
 use crate::store::journal::HistoryPoint;
-use crate::store::{Entry, Store};
+use crate::store::{Entry, Store, trigger_of};
 
 /// What a log entry tells about its revision.
 #[derive(Clone, Copy)]
@@ -25,29 +26,14 @@ struct Origin {
     index: u64,
     user: UserId,
     time_ms: Option<u64>,
-    /// What its deletes are called.
-    deletion: &'static str,
-}
-
-fn deletion_event(user: UserId, command: &Command<'_>) -> &'static str {
-    match command {
-        Command::ExpireLeases { .. } => "expire",
-        Command::RevokeLease { .. } => "revoke",
-        // The leader deletes the keys of a large lease in parts, each on condition that it still has that lease.
-        Command::Transaction(part)
-            if user == UserId::CLUSTER
-                && part.compare.iter().any(|key| matches!(key.target, Target::Lease(_))) =>
-        {
-            "expire"
-        }
-        _ => "delete",
-    }
+    trigger: Trigger,
 }
 
 struct Auditor<'a> {
     keys: &'a UndoArgs,
     args: &'a HistoryArgs,
     since_ms: u64,
+    before_ms: u64,
     /// The commands of the object that is being replayed, in log order.
     origins: Vec<Origin>,
     /// Newest first.
@@ -63,7 +49,7 @@ impl Observer for Auditor<'_> {
                 index: entry.id.index.0,
                 user: envelope.user,
                 time_ms: time.time_ms().filter(|_| time.is_exact()),
-                deletion: deletion_event(envelope.user, &command),
+                trigger: trigger_of(envelope.user, &command),
             })
         });
         self.origins = origins.collect();
@@ -79,7 +65,9 @@ impl Observer for Auditor<'_> {
             return;
         };
         let origin = self.origins[at];
-        if stats.revision >= self.args.before || origin.time_ms.is_some_and(|time| time < self.since_ms) {
+        if stats.revision >= self.args.before
+            || origin.time_ms.is_some_and(|time| !(self.since_ms..self.before_ms).contains(&time))
+        {
             return;
         }
         let changes =
@@ -91,7 +79,7 @@ impl Observer for Auditor<'_> {
             0 if self.args.only_deletes => return,
             0 => "put",
             _ if deletes < changes.len() => "mixed",
-            _ => origin.deletion,
+            _ => deletion_event(origin.trigger),
         };
         let shared = first.iter().zip(*last).take_while(|(left, right)| left == right).count();
         self.revisions.push_front(AuditedRevision {
@@ -154,8 +142,16 @@ impl ContinuousBackup {
         let audit = Audit { warnings, is_other_cluster: !is_running, ..Audit::default() };
         let backup = if is_running { self.select_running_cluster(keys, None)? } else { self };
         let since_ms = Time::from_system_time(args.since).0;
-        let mut auditor =
-            Auditor { keys, args, since_ms, origins: Vec::new(), revisions: VecDeque::new(), audit };
+        let before_ms = args.before_time.map_or(u64::MAX, |time| Time::from_system_time(time).0);
+        let mut auditor = Auditor {
+            keys,
+            args,
+            since_ms,
+            before_ms,
+            origins: Vec::new(),
+            revisions: VecDeque::new(),
+            audit,
+        };
         let mut covered = None::<HistoryPoint>;
         let is_needed =
             |chain: &&Chain| chain.end().time_ms >= since_ms || chain.end().revision >= keys.revision;

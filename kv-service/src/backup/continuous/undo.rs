@@ -6,9 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 use std::time::Duration;
 
-use bytes::Bytes;
-use kv_client::internal::undo::kubernetes::{Namespace, is_terminating, step_between};
-use kv_client::internal::undo::{Action, LaterWrites, Plan, Step};
+use kv_client::internal::undo::kubernetes::{Namespace, step_between};
+use kv_client::internal::undo::{Action, KeyHistory, LaterWrites, Plan, Step};
 
 use super::catalog::Chain;
 use super::replay::{Goal, Observer, Problem, Reader, Replayed};
@@ -34,14 +33,6 @@ struct Changes<'a> {
     writes: LaterWrites,
 }
 
-#[derive(Clone, Default)]
-struct KeyHistory {
-    was_deleted: bool,
-    /// The value and lease of the last write before the first deletion.
-    last_write: Option<(Bytes, u64)>,
-    was_recreated: bool,
-}
-
 impl Observer for Changes<'_> {
     fn wants_revisions(&self) -> bool {
         true
@@ -50,16 +41,14 @@ impl Observer for Changes<'_> {
     fn on_revision(&mut self, store: &Store) {
         for record in store.newest_changes().filter(|record| self.args.contains(record.key())) {
             record_change(&mut self.writes, &record);
-            let history = self.keys.entry(record.key().to_vec()).or_default();
-            match record {
-                Record::Put(_) if history.was_deleted => history.was_recreated = true,
-                // This write is part of the deletion.
-                Record::Put(pair) if is_terminating(pair.key, pair.value) => {}
+            let (version, new) = match record {
                 Record::Put(pair) => {
-                    history.last_write = store.get(pair.key).map(|found| (found.value, found.meta.lease));
+                    (pair.meta.version, store.get(pair.key).map(|found| (found.value, found.meta.lease)))
                 }
-                Record::Delete { .. } => history.was_deleted = true,
-            }
+                Record::Delete { .. } => (0, None),
+            };
+            let history = self.keys.entry(record.key().to_vec()).or_insert_with(|| KeyHistory::new(version));
+            history.record(record.key(), new);
         }
     }
 }
@@ -224,26 +213,20 @@ impl ContinuousBackup {
         let later: BTreeSet<_> = later.keys.into_keys().collect();
         let has_as_of = args.as_of.is_some() || args.as_of_time.is_some();
         let mut steps = Vec::new();
-        // Without `--as-of`, a key from the restore point comes back with its last value.
-        writes.retain(|key, _| {
-            has_as_of || earlier.store.get(key).is_none() || changed_keys[key].was_recreated
-        });
+        writes.retain(|key, _| has_as_of || !changed_keys[key].is_restored());
         for (key, history) in changed_keys {
-            let mut old = earlier.store.get(&key).map(|found| (found.value, found.meta.lease));
+            let old = earlier.store.get(&key).map(|found| (found.value, found.meta.lease));
             let new = after_mistake.store.get(&key);
-            // Without `--as-of`, only the deletion is undone, so restore the last value written before it.
-            if !has_as_of && new.is_none() && old.is_some() {
-                old = history.last_write.or(old);
-            }
             let mod_revision = new.as_ref().map_or(0, |found| found.meta.mod_revision);
             let Some(mut step) =
                 step_between(&key, old, new.map(|found| (found.value, found.meta.lease)), mod_revision)
             else {
                 continue;
             };
-            // Without `--as-of`, any write may be intentional.
-            let is_mistake = has_as_of || (step.action == Action::Restore && !history.was_recreated);
-            if later.contains(&key) || !is_mistake {
+            if !has_as_of {
+                history.limit(&mut step);
+            }
+            if later.contains(&key) {
                 step.action = Action::Changed;
             }
             steps.push(step);

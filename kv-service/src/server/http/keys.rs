@@ -103,7 +103,9 @@ pub(super) async fn serve(api: Arc<Api>, read: Read, query: Option<&str>) -> Res
 async fn read_page(api: &Arc<Api>, read: Read, query: &str) -> Result<bytes::Bytes, Status> {
     let query = Query::parse(query)?;
     let is_stale = catch_up_or_stale(api, query.accepts_stale).await?;
-    let permit = api.service.permit(&api.client, Work::Read).await;
+    // Counting the keys of an earlier revision takes a scan.
+    let work = if matches!(read, Read::Level) && query.revision != 0 { Work::LongRead } else { Work::Read };
+    let permit = api.service.permit(&api.client, work).await;
     let memory = api.reserve(Use::Results, PAGE_BYTES)?;
     let store = api.service.clone_store().await.map_err(|refusal| errors::refused(&refusal))?;
     let task_api = Arc::clone(api);

@@ -34,6 +34,8 @@ pub(super) async fn submit(
             return Ok(());
         }
     };
+    let (body, wants_stamps) = body.without_stamps();
+    let caller = Caller { wants_stamps, ..caller };
     // Reject watches, which would tie up the few connections reserved for operators. The client fails over to another
     // node.
     if matches!(body, protocol::Body::Watch(_)) && outbox.client().memory.is_restricted() {

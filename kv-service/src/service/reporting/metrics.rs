@@ -47,10 +47,12 @@ impl Kind {
 
     pub(crate) const fn from_body(body: &Body) -> Self {
         match body {
-            Body::Read { .. } | Body::Hash { .. } => Self::Read,
+            Body::Read { .. } | Body::StampedRead { .. } | Body::RevisionAt { .. } | Body::Hash { .. } => {
+                Self::Read
+            }
             Body::Write { .. } => Self::Write,
             Body::RenewLease { .. } => Self::RenewLease,
-            Body::Watch(_) => Self::Watch,
+            Body::Watch(_) | Body::StampedWatch(_) => Self::Watch,
             Body::Leases { .. }
             | Body::Lease { .. }
             | Body::LeaseOwners { .. }

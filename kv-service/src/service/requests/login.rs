@@ -255,7 +255,11 @@ impl Service {
             | Body::Hash { .. } => access.rights(user)?.everything(),
             // The store checks these requests later. A check here could wrongly refuse a new user
             // whose log entry this node has not applied yet.
-            Body::Write { .. } | Body::Read { .. } | Body::Watch(_) | Body::Lease { .. }
+            Body::Write { .. }
+            | Body::Read { .. }
+            | Body::RevisionAt { .. }
+            | Body::Watch(_)
+            | Body::Lease { .. }
                 if user != UserId::NONE =>
             {
                 Ok(())

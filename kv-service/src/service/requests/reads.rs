@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_client::command::{AccessError, Command, Outcome, Query, Transaction, UserId};
-use kv_client::protocol::{Answer, Consistency, Reason, Refusal};
+use kv_client::protocol::{Answer, Consistency, Reason, Refusal, encode_head};
 use raft_core::error::ReadError;
 use raft_core::node::{self, Submitted};
 use raft_core::types::{EntryId, LogIndex};
@@ -24,7 +24,7 @@ use crate::service::isolation::fairness::{Permit, Work};
 use crate::service::reply::{Reply, ServiceResponse};
 use crate::service::request::Caller;
 use crate::service::{Lifecycle, Service, Stage};
-use crate::store::{self, Rights, Store};
+use crate::store::{self, Rights, Stamps, Store};
 
 /// A read of the store.
 pub(in crate::service) struct Read {
@@ -37,6 +37,8 @@ pub(in crate::service) struct Read {
     waits_for_revision: bool,
     /// Whether a transaction's ranges are returned unpaginated.
     full_results: bool,
+    /// Whether the stamps of a query's keys precede them in the response.
+    wants_stamps: bool,
     /// The memory reserved for the request, which is released after the read.
     _share: Share,
     reply: Reply,
@@ -52,6 +54,11 @@ pub(in crate::service) enum ReadTarget {
     Transaction(Bytes),
     /// The hash of all keys at this revision.
     Hash(u64),
+    /// The revision that was current at a time. `now_ms` is this node's clock, if it trusts that.
+    Time {
+        time_ms: u64,
+        now_ms: Option<u64>,
+    },
 }
 
 impl Read {
@@ -70,6 +77,7 @@ impl Read {
             min_revision,
             waits_for_revision,
             full_results: false,
+            wants_stamps: false,
             _share: share,
             reply,
             permit,
@@ -79,6 +87,25 @@ impl Read {
 
     pub(in crate::service) fn with_consistency(self, consistency: Consistency, min_revision: u64) -> Self {
         Self { consistency, min_revision, ..self }
+    }
+
+    pub(in crate::service) fn with_stamps(self, wants_stamps: bool) -> Self {
+        Self { wants_stamps, ..self }
+    }
+
+    /// See [`ReadTarget::look_up`].
+    fn look_up(&self, store: &Store, work: Option<Work>) -> Option<(Answer, Bytes)> {
+        let (answer, data) = self.target.look_up(store, work)?;
+        let stamps = match &self.target {
+            ReadTarget::Query(Query::Get { key, revision }) if self.wants_stamps => {
+                store.stamps_of_keys([&key[..]], *revision)
+            }
+            ReadTarget::Query(Query::Range(range)) if self.wants_stamps => {
+                store.stamps_of_page(&data, range.revision)
+            }
+            _ => return Some((answer, data)),
+        };
+        Some((answer, prepend_stamps(&stamps, &data).into()))
     }
 
     /// Applies the caller's transaction options.
@@ -151,7 +178,7 @@ impl Service {
             if read.user != UserId::CLUSTER && matches!(read.target, ReadTarget::Query(_)) {
                 self.parts.shared.activity.ranges.add(1);
             }
-            if let Some(found) = read.target.look_up(store, None) {
+            if let Some(found) = read.look_up(store, None) {
                 return read.reply.send(to_response(found));
             }
             read.permit = self.try_permit(read.reply.client(), Work::Read).map(|permit| (Work::Read, permit));
@@ -190,7 +217,7 @@ impl Service {
         {
             return self.long_transaction(read, store, &transaction).map(transaction_response).map(Some);
         }
-        Ok(read.target.look_up(store, Some(work)))
+        Ok(read.look_up(store, Some(work)))
     }
 
     /// Runs a long read-only transaction, aborting if the client stops waiting.
@@ -322,6 +349,8 @@ impl ReadTarget {
                 _ => Err(AccessError::Denied),
             },
             Self::Hash(_) => Err(AccessError::Denied),
+            // Every response tells the current revision, so any user could have recorded when it changed.
+            Self::Time { .. } => Ok(()),
         }
     }
 
@@ -330,7 +359,7 @@ impl ReadTarget {
     const fn revision(&self) -> u64 {
         match self {
             Self::Query(query) => query.revision(),
-            Self::Transaction(_) => 0,
+            Self::Transaction(_) | Self::Time { .. } => 0,
             Self::Hash(revision) => *revision,
         }
     }
@@ -358,11 +387,20 @@ impl ReadTarget {
                     Some(_) => store.quick_read(&transaction).map(transaction_response),
                 }
             }
+            Self::Time { time_ms, now_ms } => {
+                Some((Answer::RevisionAt(store.revision_at(*time_ms, *now_ms)), Bytes::new()))
+            }
             Self::Hash(revision) => {
                 (*revision == 0 || work == Some(Work::LongRead)).then(|| hash_response(store, *revision))
             }
         }
     }
+}
+
+pub(super) fn prepend_stamps(stamps: &Stamps, records: &[u8]) -> Vec<u8> {
+    let mut tail = encode_head(stamps);
+    tail.extend_from_slice(records);
+    tail
 }
 
 fn transaction_response(result: store::Applied) -> (Answer, Bytes) {

@@ -10,12 +10,14 @@ use raft_core::error::ReadError;
 use raft_core::node::Consistency;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::reads::prepend_stamps;
 use crate::limits::WATCH_POLL_COST_BYTES;
 use crate::limits::watches::{MAX_WATCH_BACKOFF, MAX_WATCH_POLL_TIMEOUT, MIN_WATCH_BACKOFF};
 use crate::service::isolation::budget::{Share, Use};
 use crate::service::isolation::fairness::Work;
 use crate::service::reply::{Reply, ServiceResponse};
 use crate::service::reporting::availability::Condition;
+use crate::service::request::Caller;
 use crate::service::{Lifecycle, Service};
 use crate::store::{Changed, Feed, Position, Store};
 use crate::tasks::notifier::{Inbox, Notifier, Registration};
@@ -31,11 +33,11 @@ enum PollOutcome {
     NoChanges(Position, Option<Registration>),
 }
 
-/// A request's user, and the token-signing secret that was in use when the request arrived. Logging out all clients
+/// A request's caller, and the token-signing secret that was in use when the request arrived. Logging out all clients
 /// replaces the secret.
 #[derive(Clone, Copy)]
 struct Login {
-    user: UserId,
+    caller: Caller,
     secret: Option<[u8; 32]>,
 }
 
@@ -44,7 +46,7 @@ impl Service {
     pub(in crate::service) fn watch(
         self: &Arc<Self>,
         query: WatchQuery,
-        user: UserId,
+        caller: Caller,
         deadline: Instant,
         share: Share,
         reply: Reply,
@@ -53,7 +55,7 @@ impl Service {
         let Some(share) = reply.client().memory.try_take(Use::Open, bytes) else {
             return reply.send(self.refused(Refusal::Busy));
         };
-        let login = Login { user, secret: self.access().secret().copied() };
+        let login = Login { caller, secret: self.access().secret().copied() };
         let service = Arc::clone(self);
         self.workers().spawn(async move {
             let _reservation = share;
@@ -191,22 +193,29 @@ impl Service {
         inbox: &Arc<Inbox>,
         reply: &Reply,
     ) -> Result<PollOutcome, Refusal> {
-        if login.user != UserId::NONE && self.access().secret() != login.secret.as_ref() {
+        if login.caller.user != UserId::NONE && self.access().secret() != login.secret.as_ref() {
             return Err(Refusal::Access(AccessError::NoUser));
         }
-        feed.may_watch(login.user, query).map_err(Refusal::Access)?;
+        feed.may_watch(login.caller.user, query).map_err(Refusal::Access)?;
         let newest = feed.revision();
         if query.revision == 0 {
             return Ok(PollOutcome::NoChanges(Position { revision: newest + 1, after: Vec::new() }, None));
         }
+        let changes_in = |feed: &Feed| {
+            let mut changed = feed.changes(query)?;
+            if login.caller.wants_stamps && changed.count > 0 {
+                changed.records = prepend_stamps(&feed.stamps_of_changes(&changed.records), &changed.records);
+            }
+            Some(changed)
+        };
         let just_compacted = || {
             let history = match woken {
                 Some(watch) => watch.compacted_history(feed, query.revision),
                 None => self.watches().retained_history(query.revision),
             };
-            history?.changes(query)
+            changes_in(&history?)
         };
-        let Some(Changed { records, count, next }) = feed.changes(query).or_else(just_compacted) else {
+        let Some(Changed { records, count, next }) = changes_in(feed).or_else(just_compacted) else {
             return Err(Refusal::Compacted { wanted: query.revision, oldest: feed.oldest_watchable() });
         };
         if count == 0 {

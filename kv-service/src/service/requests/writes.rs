@@ -87,7 +87,7 @@ impl Service {
         let tag = if let Identity::Session(session) = identity { Some(session) } else { None };
         let envelope = Envelope { tag, user: caller.user, cluster_time_micros: self.cluster_time() };
         let full_results = caller.wants_whole_results && self.cluster_version() >= Some(VERSION_2);
-        let wall_ms = self.parts.shared.clock.wall_ms(|| self.cluster_version());
+        let wall_ms = self.parts.shared.clock.wall_ms(self.cluster_version());
         let mut command =
             node::Command { head: store::encode_header(&envelope, full_results, wall_ms), body };
         let held = (share, self.await_results(&reply));

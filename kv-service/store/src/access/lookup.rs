@@ -23,6 +23,10 @@ impl Access {
         }
     }
 
+    pub(crate) fn names(&self) -> impl Iterator<Item = (UserId, &str)> {
+        self.users.iter().map(|(id, user)| (*id, &*user.name))
+    }
+
     /// Returns `None` if there is no such user.
     pub fn roles_of(&self, user: &str) -> Option<&BTreeSet<String>> {
         self.users.values().find(|known| known.name == user).map(|known| &known.roles)

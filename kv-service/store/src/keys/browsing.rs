@@ -1,12 +1,13 @@
 //! Lists keys like a directory, one `/`-separated level at a time, and lists the recent changes of a key or prefix.
 //!
 //! Invariant (bounded): the cost of a page depends on its limit, and only logarithmically on the numbers of keys and
-//! changes. Throughout, `ranges` are the sorted, disjoint ranges that the user may read; other keys never affect a result.
+//! changes. Only a listing at an earlier revision must scan. Throughout, `ranges` are the sorted, disjoint ranges that the user may read; other keys never affect a result.
 
 use bytes::Bytes;
+use kv_client::Stamp;
 use kv_client::command::{KeyMeta, KeyRange, prefix_end};
 
-use super::{Change, Keys, Version, bounds};
+use super::{Change, Keys, Version};
 
 /// A page ends once the total size of its keys exceeds this limit.
 const PAGE_KEY_BYTES: usize = 64 << 10;
@@ -44,6 +45,7 @@ pub struct Level {
 #[derive(Debug, PartialEq, Eq)]
 pub struct Revision {
     pub revision: u64,
+    pub stamp: Stamp,
     pub count: u64,
     pub has_puts: bool,
     pub has_deletions: bool,
@@ -72,17 +74,20 @@ pub struct Changes {
 
 impl Keys {
     /// Lists the entries under `prefix`, starting at the key `from`. `ranges` must lie within the prefix.
+    /// `revision` is readable, or 0 for the newest.
     pub(crate) fn list_level(
         &self,
         prefix: &[u8],
         ranges: &[KeyRange<'_>],
         from: &[u8],
         limit: usize,
+        revision: u64,
     ) -> Level {
-        let mut level = Level { keys: self.count_in(ranges, KeyRange::default()), ..Level::default() };
+        let mut level =
+            Level { keys: self.count_in(ranges, KeyRange::default(), revision), ..Level::default() };
         let mut from = from.to_vec();
         let mut bytes = 0;
-        while let Some(version) = self.first_from(ranges, &from) {
+        while let Some(version) = self.first_from(ranges, &from, revision) {
             let key = version.key();
             if level.entries.len() == limit || bytes > PAGE_KEY_BYTES {
                 level.next = Some(key.to_vec());
@@ -92,7 +97,7 @@ impl Keys {
             if let Some(slash) = key[prefix.len()..].iter().position(|byte| *byte == b'/') {
                 let directory = &key[..=prefix.len() + slash];
                 from = prefix_end(directory);
-                let keys = self.count_in(ranges, KeyRange { start: directory, end: &from });
+                let keys = self.count_in(ranges, KeyRange { start: directory, end: &from }, revision);
                 level.entries.push(LevelEntry::Directory { prefix: directory.to_vec(), keys });
             } else {
                 from = [key, &[0]].concat();
@@ -103,13 +108,13 @@ impl Keys {
         level
     }
 
-    fn first_from(&self, ranges: &[KeyRange<'_>], from: &[u8]) -> Option<&Version> {
+    fn first_from(&self, ranges: &[KeyRange<'_>], from: &[u8], revision: u64) -> Option<&Version> {
         let mut later = intersections(ranges, KeyRange { start: from, end: &[] });
-        later.find_map(|range| self.live.range(bounds(range, &[])).next())
+        later.find_map(|range| self.range(range, &[], revision).next())
     }
 
-    fn count_in(&self, ranges: &[KeyRange<'_>], part: KeyRange<'_>) -> u64 {
-        intersections(ranges, part).map(|range| self.live.count(bounds(range, &[])) as u64).sum()
+    fn count_in(&self, ranges: &[KeyRange<'_>], part: KeyRange<'_>, revision: u64) -> u64 {
+        intersections(ranges, part).filter_map(|range| self.count(range, &[], revision, usize::MAX)).sum()
     }
 
     /// Lists a key's versions between the revisions `after` and `before`. The oldest version may predate the history.
@@ -138,6 +143,7 @@ impl Keys {
             bytes += key.len();
             page.revisions.push(Revision {
                 revision: version.revision(),
+                stamp: version.stamp().expand(),
                 count: 1,
                 has_puts: !version.is_tombstone(),
                 has_deletions: version.is_tombstone(),
@@ -202,6 +208,7 @@ impl Keys {
         let prefix_len = first.iter().zip(last).take_while(|(left, right)| left == right).count();
         let mut summary = Revision {
             revision,
+            stamp: self.stamp_of(revision)?.expand(),
             count: parts().map(|part| part.len() as u64).sum(),
             has_puts: false,
             has_deletions: false,

@@ -57,7 +57,7 @@ impl Keys {
         let old = change.old_since(self.history_start()).filter(|_| !change.is_repeated)?;
         Some(match change.new.revision() > self.oldest_revision() {
             true => Cow::Borrowed(old),
-            false => Cow::Owned(Version::new(KeyValue { value: &[], ..old.pair() })),
+            false => Cow::Owned(Version::new(KeyValue { value: &[], ..old.pair() }, old.stamp().clone())),
         })
     }
 

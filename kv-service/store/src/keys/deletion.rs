@@ -4,7 +4,7 @@ use std::iter;
 
 use kv_client::command::KeyRange;
 
-use super::{Draft, Keys, Version, bounds, prefetch};
+use super::{Draft, Keys, Stamp, Version, bounds, prefetch};
 
 /// Below this count, keys are deleted one by one.
 const MIN_BULK_KEYS: usize = 32;
@@ -37,8 +37,9 @@ impl Keys {
     }
 
     /// Removes leases and deletes their keys at one revision. Leases that do not exist are ignored.
-    pub(crate) fn revoke_leases(&mut self, leases: &[u64]) {
+    pub(crate) fn revoke_leases(&mut self, leases: &[u64], stamp: Stamp) {
         let mut draft = self.draft();
+        draft.stamp = stamp;
         for &lease in leases {
             if self.leases.remove(lease) {
                 self.delete_keys_of(&mut draft, lease);
@@ -71,8 +72,7 @@ impl Keys {
         for run in removed.chunk_by(|left, right| left.meta().lease == right.meta().lease) {
             self.leases.detach(run[0].meta().lease, run[0].key(), run[run.len() - 1].key());
         }
-        let tombstones: Vec<_> =
-            removed.iter().map(|old| Version::tombstone(old.key(), draft.revision)).collect();
+        let tombstones: Vec<_> = removed.iter().map(|old| draft.tombstone(old.key())).collect();
         self.tombstones.insert_sorted(tombstones.clone());
         let pairs = removed.into_iter().zip(tombstones);
         if total >= MIN_UNLINKED_KEYS {
@@ -156,7 +156,7 @@ mod tests {
                 check(&before, &keys, |old| range.contains(old.key()) || old.key() == extra_key);
             }
             let mut keys = before.clone();
-            keys.revoke_leases(&[u64::MAX, 1]);
+            keys.revoke_leases(&[u64::MAX, 1], Stamp::UNKNOWN);
             check(&before, &keys, |old| old.meta().lease != 0);
         }
     }

@@ -3,6 +3,7 @@
 
 mod lookup;
 mod order;
+mod timeline;
 
 use std::iter::successors;
 use std::ops::{Range, RangeInclusive};
@@ -14,6 +15,7 @@ use smallvec::SmallVec;
 use super::counting::CountCache;
 use super::prefetch::PREFETCH_BATCH;
 use super::queue::Queue;
+use super::stamp::Stamp;
 use super::version::Version;
 
 /// Estimated memory overhead per change, in bytes, excluding its key and old value.
@@ -40,6 +42,8 @@ const MAX_LINKED_GAP: u64 = 1 << 16;
 pub(crate) struct History {
     changes: Queue<Option<Change>>,
     ends: Queue<RevisionEnd>,
+    /// The revisions at which a new run of the [`timeline`] starts.
+    run_starts: Queue<u64>,
     /// The oldest revision that can be read.
     oldest: u64,
     /// The estimated memory of all changes that were ever added, in bytes.
@@ -57,6 +61,8 @@ struct RevisionEnd {
     added: u64,
     /// The latest revision, up to and including this one, that deleted a key, or 0 if none is known.
     last_deletion: u64,
+    /// The latest time in the revision's run of the [`timeline`] so far, or 0 if the revision has no time.
+    time_ms: u64,
 }
 
 /// The change of one key.
@@ -86,6 +92,7 @@ pub(crate) struct Change {
 #[derive(Debug, Default)]
 pub(crate) struct Draft {
     pub(crate) revision: u64,
+    pub(crate) stamp: Stamp,
     changes: SmallVec<Change, 1>,
     /// The position of the first change added by [`History::append_deletions`].
     first_appended: Option<u64>,
@@ -101,7 +108,15 @@ impl History {
         let (changes, mut ends) = (Queue::new(NO_POSITION + 1), Queue::new(revision));
         ends.push(RevisionEnd { position: changes.end(), ..RevisionEnd::default() });
         let count_cache = Arc::new(CountCache::new(revision));
-        Self { changes, ends, oldest: revision, added: 0, released: 0, count_cache }
+        Self {
+            changes,
+            ends,
+            run_starts: Queue::new(0),
+            oldest: revision,
+            added: 0,
+            released: 0,
+            count_cache,
+        }
     }
 
     pub(super) fn count_cache(&self) -> &CountCache {
@@ -172,11 +187,17 @@ impl History {
                 self.link(end - LINK_BATCH_SIZE..end);
             }
         }
-        self.end_revision(last_deletion);
+        self.end_revision(last_deletion, draft.stamp.time_ms());
     }
 
-    fn end_revision(&mut self, last_deletion: u64) {
-        self.ends.push(RevisionEnd { position: self.changes.end(), added: self.added, last_deletion });
+    fn end_revision(&mut self, last_deletion: u64, time_ms: Option<u64>) {
+        let time_ms = self.extend_timeline(time_ms);
+        self.ends.push(RevisionEnd {
+            position: self.changes.end(),
+            added: self.added,
+            last_deletion,
+            time_ms,
+        });
         if !self.count_cache.claim(self.newest()) {
             self.count_cache = Arc::new(CountCache::new(self.newest()));
         }
@@ -216,12 +237,12 @@ impl History {
             order::sort_changes(&mut all, draft.keeps_order);
             all.into_iter().for_each(|change| self.push(change));
         }
-        self.end_revision(draft.revision);
+        self.end_revision(draft.revision, draft.stamp.time_ms());
     }
 
     /// Adds a revision without changes.
     pub(super) fn commit_empty(&mut self) {
-        self.end_revision(self.last_deletion(self.newest()));
+        self.end_revision(self.last_deletion(self.newest()), None);
     }
 
     /// Returns the latest revision at or before `revision` that deleted a key, or 0. Ignores revisions before the start
@@ -339,6 +360,7 @@ impl History {
             (all + change.bytes(), old + u64::from(is_copied) * change.bytes())
         });
         self.released += bytes.0;
+        self.release_runs();
         for change in positions.filter_map(|_| self.changes.pop()) {
             while self.ends.start() < change.new.revision() {
                 self.ends.pop();
@@ -453,6 +475,10 @@ impl Draft {
     pub(super) fn add(&mut self, old: Option<Version>, new: Version, previous: u64) -> Option<&Version> {
         self.changes.push(Change::new(old, new, previous));
         self.changes.last()?.old.as_ref()
+    }
+
+    pub(super) fn tombstone(&self, key: &[u8]) -> Version {
+        Version::tombstone(key, self.revision, self.stamp.clone())
     }
 
     pub(crate) fn last_key(&self) -> Option<&[u8]> {

@@ -5,7 +5,7 @@
 
 use kv_client::command::KeyValue;
 
-use super::{HashSum, KEY_OVERHEAD_BYTES, Keys, Version};
+use super::{HashSum, KEY_OVERHEAD_BYTES, Keys, Stamp, Version};
 
 /// A value's contribution to the state hash, followed by the value's length.
 type Digest = [u8; HASH_BYTES + size_of::<u32>()];
@@ -44,7 +44,7 @@ impl Loading {
             return pair;
         }
         let (hash, length) = self.digest.split_at_mut(HASH_BYTES);
-        hash.copy_from_slice(&Version::new(pair).hash().to_le_bytes());
+        hash.copy_from_slice(&Version::new(pair, Stamp::UNKNOWN).hash().to_le_bytes());
         length.copy_from_slice(&(pair.value.len() as u32).to_le_bytes());
         KeyValue { value: &self.digest, ..pair }
     }

@@ -6,6 +6,8 @@ use smallvec::SmallVec;
 use triomphe::ThinArc;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
+use super::Stamp;
+
 /// The bytes of an allocation before the key: the reference count, the slice length and the header.
 const FIXED_BYTES: usize = 2 * size_of::<usize>() + size_of::<Header>();
 
@@ -21,7 +23,7 @@ const HAS_DIGEST: u8 = 1 << 7;
 /// A key with its metadata and its value, in one allocation. The current state, the history,
 /// snapshots and the replies to clients share this allocation.
 ///
-/// A *tombstone* is the version that a deletion creates. It has only a key and a revision.
+/// A *tombstone* is the version that a deletion creates. It has only a key, a revision and a stamp.
 ///
 /// Most large versions end with their digest, so that replacing or deleting them does not read the value.
 ///
@@ -29,7 +31,7 @@ const HAS_DIGEST: u8 = 1 << 7;
 #[derive(Clone, Debug)]
 pub(crate) struct Version(ThinArc<Header, u8>);
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct Header {
     /// The revision that created the key, or 0 in a tombstone.
     create_revision: u64,
@@ -39,10 +41,11 @@ struct Header {
     /// second for 44 years. The top bit is [`HAS_DIGEST`].
     version: [u8; 6],
     key_bytes: u16,
+    stamp: Stamp,
 }
 
 impl Version {
-    pub(crate) fn new(KeyValue { meta, key, value }: KeyValue<'_>) -> Self {
+    pub(crate) fn new(KeyValue { meta, key, value }: KeyValue<'_>, stamp: Stamp) -> Self {
         let KeyMeta { create_revision, mod_revision, version, lease } = meta;
         let [mut version @ .., _, _] = version.to_le_bytes();
         version[5] &= !HAS_DIGEST;
@@ -56,7 +59,7 @@ impl Version {
             bytes.extend_from_slice_copy(&digest.to_le_bytes());
             version[5] |= HAS_DIGEST;
         }
-        let header = Header { create_revision, mod_revision, lease, version, key_bytes };
+        let header = Header { create_revision, mod_revision, lease, version, key_bytes, stamp };
         Self(ThinArc::from_header_and_slice(header, &bytes))
     }
 
@@ -65,10 +68,16 @@ impl Version {
         meta.create_revision > 0 && meta.version < 1 << 47
     }
 
-    pub(super) fn tombstone(key: &[u8], revision: u64) -> Self {
+    pub(super) fn tombstone(key: &[u8], revision: u64, stamp: Stamp) -> Self {
         let key_bytes = u16::try_from(key.len()).expect("all formats have 16 bits for the length of a key");
-        let header =
-            Header { create_revision: 0, mod_revision: revision, lease: 0, version: [0; 6], key_bytes };
+        let header = Header {
+            create_revision: 0,
+            mod_revision: revision,
+            lease: 0,
+            version: [0; 6],
+            key_bytes,
+            stamp,
+        };
         Self(ThinArc::from_header_and_slice(header, key))
     }
 
@@ -89,6 +98,10 @@ impl Version {
     /// The revision that created this version.
     pub(crate) fn revision(&self) -> u64 {
         self.header().mod_revision
+    }
+
+    pub(crate) fn stamp(&self) -> &Stamp {
+        &self.header().stamp
     }
 
     pub(crate) fn key(&self) -> &[u8] {
@@ -127,7 +140,7 @@ impl Version {
 
     /// Returns an equal version in a new allocation.
     pub(super) fn duplicate(&self) -> Self {
-        Self(ThinArc::from_header_and_slice(*self.header(), &self.0.slice))
+        Self(ThinArc::from_header_and_slice(self.header().clone(), &self.0.slice))
     }
 
     /// Returns the value without copying it. The returned bytes share the memory of this version.
@@ -174,11 +187,11 @@ mod tests {
         let mut digests = 0;
         for length in (0..9000).chain((1 << 20) - 70..1 << 20) {
             let pair = KeyValue { meta: META, key: b"key", value: &bytes[..length] };
-            let version = Version::new(pair).duplicate();
+            let version = Version::new(pair, Stamp::UNKNOWN).duplicate();
             let digest = xxh3_64(&[pair.key, pair.value].concat());
             assert!(version.pair() == pair && version.bytes() == 3 + length as u64);
             assert_eq!(version.hash(), xxh3_128_with_seed(&META.layout_head(3, length), digest));
-            assert_eq!(mimalloc::good_size(version.allocation().1), mimalloc::good_size(48 + 3 + length));
+            assert_eq!(mimalloc::good_size(version.allocation().1), mimalloc::good_size(64 + 3 + length));
             digests += usize::from(version.digest().is_some());
         }
         assert!(digests > 8500, "{digests}");
@@ -194,8 +207,9 @@ mod tests {
         for version in keys.clone().current() {
             let mut bytes = version.0.slice.to_vec();
             bytes[1000] ^= 1;
-            keys.live
-                .set(version.key(), |_| Version(ThinArc::from_header_and_slice(*version.header(), &bytes)));
+            keys.live.set(version.key(), |_| {
+                Version(ThinArc::from_header_and_slice(version.header().clone(), &bytes))
+            });
         }
         keys
     }
@@ -204,7 +218,7 @@ mod tests {
     fn replacing_or_deleting_a_large_value_does_not_read_it() {
         let empty = Keys::default().sum();
         let mut revoked = keys_with_flipped_values();
-        revoked.revoke_leases(&[1]);
+        revoked.revoke_leases(&[1], Stamp::UNKNOWN);
         assert_eq!(revoked.sum(), empty);
 
         let mut keys = keys_with_flipped_values();

@@ -33,7 +33,7 @@ pub(crate) struct ExportArgs {
 pub(crate) async fn export(client: &Client, global: &Global, args: ExportArgs) -> Result<()> {
     let Key(prefix) = args.prefix;
     let total = if prefix.is_empty() { estimate_key_count(client, global).await } else { None };
-    let scan = client.clone().with_reads(args.read.options(global)).prefix(&prefix);
+    let scan = client.clone().with_reads(args.read.options(client, global).await?).prefix(&prefix);
     if output_file::is_stdout(&args.file) {
         return write_pairs(scan, total, &mut BufWriter::new(io::stdout().lock()), true).await;
     }

@@ -2,18 +2,21 @@
 
 use std::io::{self, BufWriter, Write};
 
-use anyhow::Result;
+use anyhow::{Error, Result, bail};
 use clap::{Args, value_parser};
+use hyper::StatusCode;
 use kv_client::Client;
 use kv_client::internal::browsing::{Binary, Entry, LEVEL_PATH, Level, MOST_ROWS};
 use kv_client::internal::escape::shell_bytes;
 use serde::Serialize;
 
 use crate::browsing::{Reader, encode_key, key_cell, value_cell};
+use crate::exit::Kind;
 use crate::format::{self, Format};
 use crate::jsonl::Pair;
-use crate::options::{ConsistencyArgs, Global};
+use crate::options::{Global, ReadArgs};
 use crate::output;
+use crate::pages::Refused;
 use crate::value::Key;
 
 const DEFAULT_TABLE_ROWS: u64 = 100;
@@ -29,7 +32,7 @@ pub(crate) struct LsArgs {
     #[arg(long, value_name = "KEY", overrides_with = "from")]
     from: Option<Key>,
     #[command(flatten)]
-    freshness: ConsistencyArgs,
+    read: ReadArgs,
 }
 
 /// An entry as JSON.
@@ -50,7 +53,8 @@ enum Details {
 
 pub(crate) async fn ls(client: &Client, global: &Global, args: LsArgs) -> Result<()> {
     let format = Format::or_default(global.output);
-    let mut reader = Reader::new(client, global, &args.freshness)?;
+    let mut reader = Reader::new(client, global, &args.read.freshness)?;
+    let revision = args.read.options(client, global).await?.revision;
     let prefix = encode_key(&args.prefix.unwrap_or_default().0);
     let mut remaining =
         args.limit.unwrap_or(if format == Format::Table { DEFAULT_TABLE_ROWS } else { u64::MAX });
@@ -58,8 +62,18 @@ pub(crate) async fn ls(client: &Client, global: &Global, args: LsArgs) -> Result
     let mut out = BufWriter::new(io::stdout().lock());
     let mut rows = Vec::new();
     while let Some(from) = next.as_ref().filter(|_| remaining > 0) {
-        let query = format!("prefix={prefix}&from={}&limit={}", encode_key(from), remaining.min(MOST_ROWS));
-        let level: Level = reader.page(LEVEL_PATH, &query).await?.contents;
+        let query = format!(
+            "prefix={prefix}&from={}&limit={}&revision={revision}",
+            encode_key(from),
+            remaining.min(MOST_ROWS)
+        );
+        let level: Level =
+            reader.page(LEVEL_PATH, &query).await.map_err(|error| explain(error, revision))?.contents;
+        if revision != 0 && level.at.is_none() {
+            bail!(
+                "the node's release cannot list an earlier revision: upgrade it, or use get --prefix --keys-only"
+            );
+        }
         remaining = remaining.saturating_sub(level.entries.len() as u64);
         next = level.next.map(|Binary(key)| key);
         for entry in &level.entries {
@@ -78,6 +92,16 @@ pub(crate) async fn ls(client: &Client, global: &Global, args: LsArgs) -> Result
         say!("more entries follow: add --from={}", shell_bytes(&next));
     }
     Ok(())
+}
+
+/// Gives a missing revision the exit code that it has in `get`.
+fn explain(error: Error, revision: u64) -> Error {
+    match error.downcast_ref::<Refused>() {
+        Some(refused) if revision != 0 && refused.status == StatusCode::NOT_FOUND => {
+            Kind::KeyNotFound.error(refused.to_string())
+        }
+        _ => error,
+    }
 }
 
 fn name(entry: &Entry) -> &[u8] {

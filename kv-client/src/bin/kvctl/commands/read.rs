@@ -71,7 +71,7 @@ impl From<Property> for SortBy {
 }
 
 pub(crate) async fn get(client: &Client, global: &Global, args: GetArgs) -> Result<()> {
-    let client = client.clone().with_reads(args.read.options(global));
+    let client = client.clone().with_reads(args.read.options(client, global).await?);
     match args.prefix {
         true if args.count_only => Ok(writeln!(io::stdout(), "{}", client.count(args.key.0).await?.value)?),
         true => get_prefix(&client, global, args).await,
@@ -81,13 +81,16 @@ pub(crate) async fn get(client: &Client, global: &Global, args: GetArgs) -> Resu
 
 /// Prints a single value, with a trailing newline on a terminal or in `kvctl shell`.
 async fn get_key(client: &Client, global: &Global, key: Vec<u8>) -> Result<()> {
-    let Some(found) = client.get(&key).await?.value else {
+    let Some((found, stamp)) = client.get_stamped(&key).await?.value else {
         return Err(KeyNotFound(key).into());
     };
     let mut out = io::stdout().lock();
     match Format::or_default(global.output) {
         Format::Json => {
-            output::json(&mut out, &Pair::new(&key, Some(&found.bytes)).with_meta(found.meta))?;
+            output::json(
+                &mut out,
+                &Pair::new(&key, Some(&found.bytes)).with_meta(found.meta).with_stamp(stamp.into()),
+            )?;
         }
         Format::Table | Format::Raw => {
             out.write_all(&output::document(&found.bytes))?;
@@ -114,18 +117,29 @@ async fn get_prefix(client: &Client, global: &Global, args: GetArgs) -> Result<(
     };
     let mut scan = client.scan(query);
     let mut out = BufWriter::new(io::stdout().lock());
+    if format == Format::Json {
+        let mut scan = scan.stamped();
+        while remaining > 0
+            && let Some((record, stamp)) = scan.next().await?
+        {
+            remaining -= 1;
+            let value = (!args.keys_only).then_some(&record.value[..]);
+            output::json(
+                &mut out,
+                &Pair::new(&record.key, value).with_meta(record.meta).with_stamp(stamp.into()),
+            )?;
+        }
+        return Ok(out.flush()?);
+    }
     let mut rows = Vec::new();
     while remaining > 0
         && let Some(record) = scan.next().await?
     {
         remaining -= 1;
-        match format {
-            Format::Table => rows.push(row(&record)),
-            Format::Json => {
-                let value = (!args.keys_only).then_some(&record.value[..]);
-                output::json(&mut out, &Pair::new(&record.key, value).with_meta(record.meta))?;
-            }
-            Format::Raw => write_raw(&mut out, &record, args.keys_only)?,
+        if format == Format::Table {
+            rows.push(row(&record));
+        } else {
+            write_raw(&mut out, &record, args.keys_only)?;
         }
     }
     if !rows.is_empty() {

@@ -71,7 +71,7 @@ pub(super) fn revision_arguments(
     from: Option<OsString>,
 ) -> String {
     let selection = if is_prefix { Selection::Prefix(key.to_vec()) } else { Selection::Key(key.to_vec()) };
-    let point = request::RestorePoint::Backup(revision - 1);
+    let point = request::RestorePoint::Revision(revision - 1);
     let as_of = Some(AsOf::Revision(revision));
     Request { selection, point, as_of, from, plan_dir: None, cluster_id: None, should_apply: false }
         .arguments()

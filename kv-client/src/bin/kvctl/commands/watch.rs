@@ -10,14 +10,15 @@ use std::process::Stdio;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use kv_client::command::KeyMeta;
-use kv_client::{Change, Client, Update, Watch};
+use kv_client::internal::escape::printable;
+use kv_client::{Change, Client, Stamp, Stamped, Update, Watch};
 use serde::Serialize;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
 use crate::exit::Usage;
 use crate::format::{self, Format};
-use crate::jsonl::Pair;
+use crate::jsonl::{Pair, StampFields};
 use crate::output;
 use crate::value::{Key, pass_key};
 
@@ -44,8 +45,8 @@ pub(crate) struct WatchArgs {
     #[arg(long)]
     only_deletes: bool,
     /// Shell command to run for each change; the watch continues if it fails. The command receives the
-    /// environment variables KV_EVENT (put or delete), KV_KEY, KV_VALUE and KV_REVISION, and the value on
-    /// standard input. The watch ends with an error at a value that KV_VALUE cannot hold: one above 100 kB, or
+    /// environment variables KV_EVENT (put or delete), KV_KEY, KV_VALUE, KV_REVISION, KV_CHANGED_AT and
+    /// KV_CHANGED_BY, and the value on standard input. The watch ends with an error at a value that KV_VALUE cannot hold: one above 100 kB, or
     /// with a NUL byte. KV_KEY shows NUL bytes as \0; KV_KEY_B64 holds the exact key in base64
     #[arg(long, value_name = "COMMAND")]
     exec: Option<OsString>,
@@ -63,6 +64,8 @@ struct Event<'a> {
     pair: Pair<'a>,
     #[serde(flatten)]
     meta: Option<Meta>,
+    #[serde(flatten)]
+    stamp: &'a StampFields,
 }
 
 /// The metadata of a changed key. `mod_revision` is left out, because it equals `Event::revision`.
@@ -93,6 +96,7 @@ pub(crate) async fn watch(client: &Client, output: Option<Format>, args: WatchAr
     } else if args.only_deletes {
         watch = watch.only_deletes();
     }
+    let mut watch = watch.stamped();
     if let Some(command) = args.exec {
         if args.stdin_only && expands_unset_value(&command.to_string_lossy()) {
             return Err(
@@ -102,9 +106,10 @@ pub(crate) async fn watch(client: &Client, output: Option<Format>, args: WatchAr
         return Exec { command, stdin_only: args.stdin_only }.follow(watch).await;
     }
     loop {
-        let update = watch.next().await?;
+        let (update, stamp) = watch.next().await?;
+        let stamp = StampFields::from(stamp);
         for change in &update.changes {
-            print(format, update.revision, change)?;
+            print(format, update.revision, &stamp, change)?;
         }
         io::stdout().flush()?;
     }
@@ -114,18 +119,19 @@ const fn event(change: &Change) -> &'static str {
     if change.new.is_some() { "put" } else { "delete" }
 }
 
-fn print(format: Format, revision: u64, change: &Change) -> Result<()> {
+fn print(format: Format, revision: u64, stamp: &StampFields, change: &Change) -> Result<()> {
     let mut out = io::stdout().lock();
     let (event, key) = (event(change), &change.key);
     let value = change.new.as_ref().map(|new| &new.bytes[..]);
     match format {
         Format::Json => {
             let meta = change.new.as_ref().map(|new| new.meta.into());
-            output::json(&mut out, &Event { event, revision, pair: Pair::new(key, value), meta })?;
+            output::json(&mut out, &Event { event, revision, pair: Pair::new(key, value), meta, stamp })?;
         }
         Format::Table => {
             let value = value.map(format::cell).unwrap_or_default();
-            writeln!(out, "{event:<6}  {}  {value}", format::cell(key))?;
+            let user = printable(stamp.user_text());
+            writeln!(out, "{}  {user}  {event:<6}  {}  {value}", stamp.time_text(), format::cell(key))?;
         }
         Format::Raw => {
             write!(out, "{event}\t")?;
@@ -149,7 +155,7 @@ struct Exec {
 impl Exec {
     /// Runs the command for each change. Keeps polling meanwhile, because a node lets only a waiting poll pass a
     /// compaction of other keys' changes.
-    async fn follow(&self, mut watch: Watch) -> Result<()> {
+    async fn follow(&self, mut watch: Stamped<Watch>) -> Result<()> {
         let mut backlog = VecDeque::new();
         let mut backlog_bytes = 0;
         loop {
@@ -175,18 +181,21 @@ impl Exec {
         }
     }
 
-    async fn run_all(&self, update: &Update) -> Result<()> {
+    async fn run_all(&self, (update, stamp): &(Update, Stamp)) -> Result<()> {
+        let stamp = StampFields::from(stamp.clone());
         for change in &update.changes {
-            self.run(update.revision, change).await?;
+            self.run(update.revision, &stamp, change).await?;
         }
         Ok(())
     }
 
-    async fn run(&self, revision: u64, change: &Change) -> Result<()> {
+    async fn run(&self, revision: u64, stamp: &StampFields, change: &Change) -> Result<()> {
         let value = value_of(change);
         let mut shell = Command::new("sh");
         shell.arg("-c").arg(&self.command).kill_on_drop(true);
         shell.env("KV_EVENT", event(change)).env("KV_REVISION", revision.to_string());
+        shell.env("KV_CHANGED_AT", stamp.time.as_deref().unwrap_or_default());
+        shell.env("KV_CHANGED_BY", &*printable(stamp.user.as_deref().unwrap_or_default()));
         pass_key(&mut shell, "KV_KEY", &change.key);
         shell.env_remove("KV_VALUE").stdin(Stdio::piped());
         if !self.stdin_only {
@@ -226,6 +235,6 @@ fn value_of(change: &Change) -> &[u8] {
 }
 
 /// The approximate memory use of an update.
-fn size(update: &Update) -> usize {
+fn size((update, _): &(Update, Stamp)) -> usize {
     update.changes.iter().map(|change| size_of::<Change>() + change.key.len() + value_of(change).len()).sum()
 }

@@ -9,7 +9,7 @@ use super::{Query, Read};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
 use crate::service::Use;
-use crate::store::{ChangeFilter, Changes, Level, LevelEntry, Revision, Store, View};
+use crate::store::{ChangeFilter, Changes, Level, LevelEntry, Revision, Stats, Store, View};
 
 /// The wire format: the public `Page` type, plus fields that only the key browser needs.
 #[derive(Serialize)]
@@ -43,7 +43,7 @@ impl<'a> Reader<'a> {
         let Query { after, before, limit, only_deletes, .. } = *query;
         let filter = ChangeFilter { after, before, limit, only_deletes };
         match (read, &query.key) {
-            (Read::Level, _) => Ok(self.level(query)),
+            (Read::Level, _) => self.level(query),
             (Read::Changes, None) => {
                 let changes = self.view.changes_of_prefix(&query.prefix, filter);
                 Ok(self.changes(changes, &query.prefix))
@@ -69,8 +69,17 @@ impl<'a> Reader<'a> {
             .expect("strings and numbers always serialize")
     }
 
-    fn level(&self, query: &Query) -> Vec<u8> {
-        let Level { entries, keys, next } = self.view.list_level(&query.prefix, &query.from, query.limit);
+    fn level(&self, query: &Query) -> Result<Vec<u8>, Status> {
+        let Stats { revision: newest, oldest_revision: oldest, .. } = self.store.stats();
+        let at = Some(query.revision).filter(|revision| *revision != 0);
+        if let Some(revision) = at.filter(|revision| !(oldest..=newest).contains(revision)) {
+            let reason = format!(
+                "revision {revision} is not in the history, which has revisions {oldest} to {newest}"
+            );
+            return Err(Status::new(Code::NotFound, reason));
+        }
+        let Level { entries, keys, next } =
+            self.view.list_level(&query.prefix, &query.from, query.limit, query.revision);
         let entry = |entry| match entry {
             LevelEntry::Directory { prefix, keys } => page::Entry::Directory { prefix: Binary(prefix), keys },
             LevelEntry::Key { key, meta, value } => page::Entry::Key {
@@ -79,9 +88,13 @@ impl<'a> Reader<'a> {
                 value: preview(&value),
             },
         };
-        let level =
-            page::Level { entries: entries.into_iter().map(entry).collect(), keys, next: next.map(Binary) };
-        self.encode(Listing { level, denied: !self.view.can_read_within(&query.prefix) })
+        let level = page::Level {
+            entries: entries.into_iter().map(entry).collect(),
+            keys,
+            next: next.map(Binary),
+            at: at.map(Number),
+        };
+        Ok(self.encode(Listing { level, denied: !self.view.can_read_within(&query.prefix) }))
     }
 
     fn changes(&self, Changes { revisions, next }: Changes, requested: &[u8]) -> Vec<u8> {
@@ -94,7 +107,7 @@ impl<'a> Reader<'a> {
     }
 
     fn revision(&self, changes: Revision, min_prefix_len: usize, offers: &mut Offers<'_>) -> page::Revision {
-        let Revision { revision, count, has_puts, has_deletions, listed, common_prefix: mut common } =
+        let Revision { revision, stamp, count, has_puts, has_deletions, listed, common_prefix: mut common } =
             changes;
         if count > 1 {
             // Users delete by directory, so cut the common prefix back to its last slash.
@@ -108,6 +121,7 @@ impl<'a> Reader<'a> {
         let can_undo = self.view.can_undo(&common, count > 1, revision);
         page::Revision {
             revision: Number(revision),
+            stamp: stamp.into(),
             kind: match (has_puts, has_deletions) {
                 (true, true) => Kind::Mixed,
                 (true, false) => Kind::Put,

@@ -74,7 +74,7 @@ impl Trace {
         let mut touched = request.keys;
         let (kind, may_wait) = match &request.body {
             Body::Write { .. } if request.is_change() => ("write", false),
-            Body::Write { .. } | Body::Read { .. } => ("read", false),
+            Body::Write { .. } | Body::Read { .. } | Body::RevisionAt { .. } => ("read", false),
             Body::Hash { .. } => ("hash", false),
             Body::RenewLease { .. } | Body::Lease { .. } | Body::Leases { .. } => ("lease", false),
             Body::Watch(query) => {

@@ -66,7 +66,8 @@ fn a_tree_and_its_clones_behave_like_sorted_maps() {
             let target = random_key(&mut rng);
             let (grows, choice) = (revision < 15_000, rng.below(10));
             let (found, expected) = if choice < if grows { 8 } else { 2 } {
-                let (old, _) = tree.set(&target, |_| Version::tombstone(&target, revision));
+                let (old, _) =
+                    tree.set(&target, |_| Version::tombstone(&target, revision, crate::keys::Stamp::UNKNOWN));
                 (old, model.insert(target, revision))
             } else {
                 let next = model.range(target.clone()..).chain(&model).next().filter(|_| choice < 9);
@@ -90,7 +91,7 @@ fn a_tree_and_its_clones_behave_like_sorted_maps() {
 fn a_tree_merges_its_nodes_when_most_keys_are_removed() {
     let mut tree = Tree::default();
     for key in (0..20_000_u32).rev().map(u32::to_be_bytes) {
-        tree.set(&key, |_| Version::tombstone(&key, 1));
+        tree.set(&key, |_| Version::tombstone(&key, 1, crate::keys::Stamp::UNKNOWN));
     }
     assert_eq!(check_node(&tree.root).0, 4);
     for key in (0..20_000_u32).filter(|key| key % 200 != 0) {
@@ -110,7 +111,7 @@ fn count_leaves(node: &Node) -> usize {
 fn ascending_keys_fill_the_nodes() {
     let mut tree = Tree::default();
     for key in (0..21_000_u32).map(u32::to_be_bytes) {
-        tree.set(&key, |_| Version::tombstone(&key, 1));
+        tree.set(&key, |_| Version::tombstone(&key, 1, crate::keys::Stamp::UNKNOWN));
     }
     assert_eq!((check_node(&tree.root).0, count_leaves(&tree.root)), (3, 21_000 / TARGET_WIDTH));
 }
@@ -120,11 +121,11 @@ fn prefetch_finds_keys_that_share_a_long_prefix() {
     let key = |number: u64| format!("key/{number:08}").into_bytes();
     let mut tree = Tree::default();
     for number in 0..5000 {
-        tree.set(&key(number), |_| Version::tombstone(&key(number), number));
+        tree.set(&key(number), |_| Version::tombstone(&key(number), number, crate::keys::Stamp::UNKNOWN));
     }
     // A node caches the four bytes of each key that follow the prefix common to its keys. Adding "a" empties the root's
     // prefix, so the root caches "key/" for all other keys and has to compare them in full.
-    tree.set(b"a", |_| Version::tombstone(b"a", 0));
+    tree.set(b"a", |_| Version::tombstone(b"a", 0, crate::keys::Stamp::UNKNOWN));
     let numbers = [100, 4999, 117, 117, 2048];
     let found = tree.prefetch(&numbers.map(key).each_ref().map(Vec::as_slice));
     assert_eq!(found.into_iter().map(Version::revision).collect::<Vec<_>>(), numbers);
@@ -142,7 +143,11 @@ fn bulk_changes_have_the_same_result_as_single_ones() {
         match rng.below(9) {
             0..4 => {
                 keys.retain(|key, _| !model.contains_key(key));
-                tree.insert_sorted(keys.keys().map(|key| Version::tombstone(key, revision)).collect());
+                tree.insert_sorted(
+                    keys.keys()
+                        .map(|key| Version::tombstone(key, revision, crate::keys::Stamp::UNKNOWN))
+                        .collect(),
+                );
                 model.extend(keys);
             }
             4 | 5 => {
@@ -157,7 +162,9 @@ fn bulk_changes_have_the_same_result_as_single_ones() {
                 model.retain(|key, _| !(&start..&end).contains(&key));
             }
             _ => {
-                keys.keys().for_each(|key| _ = tree.set(key, |_| Version::tombstone(key, revision)));
+                keys.keys().for_each(|key| {
+                    _ = tree.set(key, |_| Version::tombstone(key, revision, crate::keys::Stamp::UNKNOWN))
+                });
                 model.extend(keys);
             }
         }

@@ -1,4 +1,4 @@
-//! Summarises the versions of a Kubernetes object, which all begin with the same bytes.
+//! Reads the values of a listing. Summarises the versions of a Kubernetes object, which all begin with the same bytes.
 
 use std::collections::HashSet;
 
@@ -46,6 +46,16 @@ pub(super) async fn summary(
         }
     }
     Some(parts.join(", "))
+}
+
+/// Returns `None` unless the revision wrote exactly one value, which is still in the history.
+pub(super) async fn whole_value(reader: &mut Reader<'_>, entry: &Revision) -> Option<Vec<u8>> {
+    let [only] = &entry.first[..] else { return None };
+    let preview = only.value.as_ref()?;
+    if preview.bytes == preview.start.0.len() as u64 {
+        return Some(preview.start.0.clone());
+    }
+    read(reader, &only.key.0, entry.revision.0).await
 }
 
 async fn read(reader: &mut Reader<'_>, key: &[u8], revision: u64) -> Option<Vec<u8>> {

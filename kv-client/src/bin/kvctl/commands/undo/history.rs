@@ -1,18 +1,18 @@
 //! Plans an undo from the cluster's MVCC history, by reading the keys at earlier revisions.
 
 use std::cmp::Ordering;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use futures_util::stream::{self, LocalBoxStream, StreamExt, TryStreamExt, try_unfold};
 use kv_client::command::RangeQuery;
 use kv_client::internal::undo::kubernetes::{Namespace, Timeline, step_between};
-use kv_client::internal::undo::{LaterWrites, Lifetime, Plan, Step};
+use kv_client::internal::undo::{KeyHistory, LaterWrites, Lifetime, Plan, Step};
 use kv_client::protocol::Refusal;
-use kv_client::{Cause, Client, Error, Problem, Record, Rejection, Scan};
+use kv_client::{Cause, Change, Client, Error, Problem, Record, Rejection, Scan};
 
 use super::conflicts::LeaseCache;
 use super::newest_revision;
-use super::request::{AsOf, Request, Selection};
+use super::request::{Request, Selection};
 use super::source::Steps;
 
 /// Extracts the oldest available revision from a compaction error.
@@ -27,55 +27,73 @@ pub(super) fn compacted_before(error: &Error) -> Option<u64> {
     }
 }
 
-/// Plans an undo by diffing the selected keys between `revision` and `--as-of` (by default, the latest revision).
+/// Plans an undo by diffing the selected keys between `revision` and `as_of` (by default, the latest revision).
 pub(super) async fn plan_range(
     client: &Client,
     request: &Request,
     revision: u64,
+    as_of: Option<u64>,
 ) -> Result<(Plan, Steps), Error> {
     let earlier = RangeQuery { revision, ..request.selection.range() };
     // This read also fails if the earlier revision does not exist.
     let newest = newest_revision(client, &earlier).await?;
     let mut plan = Plan::default();
     plan.revision = revision;
-    plan.as_of = match request.as_of {
-        Some(AsOf::Revision(as_of)) => as_of,
-        _ => newest,
-    };
+    plan.as_of = as_of.unwrap_or(newest);
     plan.checked_through = plan.as_of;
     let old = Cursor::open(client, earlier.clone()).await?;
     let new = Cursor::open(client, RangeQuery { revision: plan.as_of, ..earlier }).await?;
     plan.selects_nothing = old.record.is_none() && new.record.is_none();
-    let writes = later_writes(client, &request.selection, revision, plan.as_of).await?;
+    let mut histories = (!request.reverts_puts()).then(Histories::new);
+    let mut writes =
+        later_writes(client, &request.selection, revision, plan.as_of, histories.as_mut()).await?;
+    if let Some(histories) = &histories {
+        writes.retain(|key, _| !histories[key].is_restored());
+    }
     warn_of_later_writes(client, writes, &mut plan).await?;
     let steps = try_unfold((old, new), async |(mut old, mut new)| {
         let step = next_difference(&mut old, &mut new).await?;
         anyhow::Ok(step.map(|step| (step, (old, new))))
     });
+    let steps = steps.map_ok(move |mut step| {
+        if let Some(histories) = &mut histories {
+            histories.remove(&step.key[..]).unwrap_or_default().limit(&mut step);
+        }
+        step
+    });
     Ok((plan, steps.boxed_local()))
 }
 
-/// Reads the changes to the selected keys after `revision`, up to and including `through`.
+type Histories = HashMap<Vec<u8>, KeyHistory>;
+
+/// Reads the changes to the selected keys after `revision`, up to and including `through`. Also records them in
+/// `histories`, if given.
 async fn later_writes(
     client: &Client,
     selection: &Selection,
     revision: u64,
     through: u64,
+    mut histories: Option<&mut Histories>,
 ) -> Result<LaterWrites, Error> {
     let mut writes = LaterWrites::default();
     // A write and its deletion take two revisions, unless the deletion is a namespace's, which follows `through`.
-    if through <= revision + u64::from(selection.namespace().is_none()) {
+    if through <= revision + u64::from(selection.namespace().is_none() && histories.is_none()) {
         return Ok(writes);
     }
     let range = selection.range();
+    let needs_lowest_key = histories.is_some() && range.start[..] <= [0][..];
     let mut watch = client.watch_range(&range.start, &range.end).since(revision + 1);
     while let Some(update) =
-        watch.next_through(through, false).await?.filter(|update| update.revision <= through)
+        watch.next_through(through, needs_lowest_key).await?.filter(|update| update.revision <= through)
     {
-        for change in &update.changes {
-            if selection.namespace().is_none_or(|namespace| namespace.resource_of(&change.key).is_some()) {
-                let new = change.new.as_ref().map(|new| (&new.bytes[..], new.meta.lease));
-                writes.record(&change.key, update.revision, new);
+        for Change { key, new, .. } in &update.changes {
+            if selection.namespace().is_none_or(|namespace| namespace.resource_of(key).is_some()) {
+                writes.record(key, update.revision, new.as_ref().map(|new| (&new.bytes[..], new.meta.lease)));
+            }
+            if let Some(histories) = &mut histories {
+                let version = new.as_ref().map_or(0, |new| new.meta.version);
+                let history = histories.entry(key.to_vec()).or_insert_with(|| KeyHistory::new(version));
+                history.record(key, new.as_ref().map(|new| (new.bytes.clone(), new.meta.lease)));
             }
         }
     }
@@ -154,7 +172,7 @@ pub(super) async fn plan_namespace(
         let selection = Selection::Namespace(namespace.clone());
         let newest = newest_revision(client, &selection.range()).await?;
         let mut writes =
-            later_writes(client, &selection, revision, lifetime.through.unwrap_or(newest)).await?;
+            later_writes(client, &selection, revision, lifetime.through.unwrap_or(newest), None).await?;
         if let Some(through) = lifetime.through {
             writes.delete_all_after(through);
         }

@@ -259,6 +259,7 @@ impl Run<'_> {
 
     async fn suggest_later_as_of(&self, plan: &Plan) {
         if !plan.is_from_backup()
+            && self.undo.request.reverts_puts()
             && let Ok(Some((count, last))) = self.deletes.restorable(plan.revision).await
         {
             let later = Request {

@@ -40,16 +40,17 @@ pub(crate) struct UndoArgs {
     /// history
     #[arg(long = "rev", value_name = "REVISION", group = "moment", value_parser = value_parser!(u64).range(1..))]
     revision: Option<u64>,
-    /// Roll back to this point in time, using the continuous backup (2026-03-01T14:05:00Z, "20m ago")
+    /// Roll back to this point in time (2026-03-01T14:05:00Z, "20m ago"), using the cluster's history or else the
+    /// continuous backup
     #[arg(long, value_name = "TIME", group = "moment", allow_hyphen_values = true)]
     to_time: Option<String>,
-    /// Roll back to this revision, using the continuous backup
+    /// Roll back to this revision, using the cluster's history or else the continuous backup
     #[arg(long, value_name = "REVISION", group = "moment", value_parser = value_parser!(u64).range(1..))]
     to_revision: Option<u64>,
-    /// Location of the continuous backup, as seen from this machine [default: the nodes' --backup-to]
+    /// Read this continuous backup instead of the history, as seen from this machine [default: the nodes' --backup-to]
     #[arg(long, value_name = "TARGET", conflicts_with = "revision")]
     from: Option<OsString>,
-    /// When the unwanted changes ended: a revision, "now", or a time (continuous backup only). Keys changed
+    /// When the unwanted changes ended: a revision, "now", or a time. Keys changed
     /// since then are left alone, so "now" also reverts later writes. If omitted, --rev assumes "now", while
     /// --to-time and --to-revision restore only deleted keys. With --namespace, "now" only restores the
     /// missing objects of a namespace that exists
@@ -96,12 +97,14 @@ pub(crate) enum Selection {
     Namespace(Namespace),
 }
 
-/// The restore point, and whether it is read from the history or the backup.
+/// The restore point.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum RestorePoint {
+    /// `--rev`, which only the history answers.
     History(u64),
-    Backup(u64),
-    /// A point in time, passed to `kvd` unparsed.
+    /// `--to-revision`.
+    Revision(u64),
+    /// `--to-time`, as it was typed.
     Time(String),
     /// Just before a namespace's last deletion.
     BeforeDeletion,
@@ -139,7 +142,7 @@ impl TryFrom<UndoArgs> for Request {
         };
         let point = match (args.revision, args.to_revision, args.to_time) {
             (Some(revision), ..) => RestorePoint::History(revision),
-            (_, Some(revision), _) => RestorePoint::Backup(revision),
+            (_, Some(revision), _) => RestorePoint::Revision(revision),
             (.., Some(time)) => RestorePoint::Time(time),
             (None, None, None) => RestorePoint::BeforeDeletion,
         };
@@ -152,10 +155,6 @@ impl TryFrom<UndoArgs> for Request {
                     "--as-of is before --rev: use the revision of the last unwanted change, or a later one",
                 ))
             }
-            (_, RestorePoint::History(_), Some(AsOf::Time(_))) => Err(Usage(
-                "--as-of must be a revision when undoing from the history. To give a time, undo from the \
-                 continuous backup with --to-revision",
-            )),
             _ => Ok(Self {
                 selection,
                 point,
@@ -196,7 +195,7 @@ impl Selection {
 impl RestorePoint {
     pub(super) const fn revision(&self) -> Option<u64> {
         match self {
-            Self::History(revision) | Self::Backup(revision) => Some(*revision),
+            Self::History(revision) | Self::Revision(revision) => Some(*revision),
             Self::Time(_) | Self::BeforeDeletion => None,
         }
     }
@@ -219,11 +218,13 @@ impl Request {
         request
     }
 
-    /// Returns a dry-run request for `revision` that uses the same source (history or backup) as `plan`.
+    /// Returns a dry-run request for `revision` that has the same meaning and sources as this one.
     pub(super) fn dry_run_at(&self, plan: &Plan, revision: u64) -> Self {
-        let reads_backup = plan.is_from_backup() || self.from.is_some();
+        let may_read_backup = plan.is_from_backup()
+            || self.from.is_some()
+            || matches!(self.point, RestorePoint::Revision(_) | RestorePoint::Time(_));
         let point =
-            if reads_backup { RestorePoint::Backup(revision) } else { RestorePoint::History(revision) };
+            if may_read_backup { RestorePoint::Revision(revision) } else { RestorePoint::History(revision) };
         Self { point, should_apply: false, ..self.clone() }
     }
 
@@ -252,7 +253,7 @@ impl Request {
         }
         match &self.point {
             RestorePoint::History(revision) => words.push(format!("--rev {revision}")),
-            RestorePoint::Backup(revision) => words.push(format!("--to-revision {revision}")),
+            RestorePoint::Revision(revision) => words.push(format!("--to-revision {revision}")),
             RestorePoint::Time(time) => words.push(option("--to-time", time)),
             RestorePoint::BeforeDeletion => {}
         }

@@ -1,8 +1,12 @@
 //! Chooses where the steps of an undo come from: the history, the continuous backup, or an earlier run's plan file.
 
-use anyhow::{Error, Result, bail};
+use std::time::SystemTime;
+
+use anyhow::{Error, Result};
 use futures_util::stream::{self, LocalBoxStream, StreamExt};
+use kv_client::TimeError;
 use kv_client::internal::escape::printable;
+use kv_client::internal::time::{Time, parse_now};
 use kv_client::internal::undo::kubernetes::Namespace;
 use kv_client::internal::undo::{Lifetime, Plan, Step};
 
@@ -98,30 +102,84 @@ fn print_warnings(plan: &Plan) {
 }
 
 async fn new_plan(undo: &Undo<'_>) -> Result<(Plan, Steps)> {
+    let request = &undo.request;
+    match (&request.point, request.selection.namespace()) {
+        (RestorePoint::History(revision), _) => plan_from_history(undo, *revision).await,
+        (RestorePoint::BeforeDeletion, Some(namespace)) => plan_before_deletion(undo, namespace).await,
+        _ => plan_from_either(undo).await,
+    }
+}
+
+async fn plan_from_history(undo: &Undo<'_>, revision: u64) -> Result<(Plan, Steps)> {
     let Undo { client, request, .. } = undo;
-    match (&request.point, request.selection.namespace(), &undo.backup) {
-        (RestorePoint::History(revision), None, _) => {
-            Ok(history::plan_range(client, request, *revision).await?)
+    if let Some(namespace) = request.selection.namespace() {
+        let lifetimes = history::lifetimes(client, namespace).await?;
+        return Ok(history::plan_namespace(client, namespace, revision, lifetimes).await?);
+    }
+    let as_of = match &request.as_of {
+        Some(AsOf::Revision(as_of)) => Some(*as_of),
+        Some(AsOf::Time(time)) => match client.revision_at(parse_time(time)?).await? {
+            Err(TimeError::Future { .. }) => None,
+            found => Some(found?),
+        },
+        Some(AsOf::Now) | None => None,
+    };
+    if as_of.is_some_and(|as_of| as_of < revision) {
+        return Err(Kind::Usage.error(format!(
+            "--as-of is before the restore point (revision {revision}): set --as-of to when the unwanted changes ended"
+        )));
+    }
+    Ok(history::plan_range(client, request, revision, as_of).await?)
+}
+
+fn parse_time(text: &str) -> Result<SystemTime> {
+    parse_now(text).map_err(|expected| Kind::Usage.error(format!("invalid time {text:?}: {expected}")))
+}
+
+/// Plans `--to-time` or `--to-revision` from the history if that reaches back far enough, and else from the backup.
+async fn plan_from_either(undo: &Undo<'_>) -> Result<(Plan, Steps)> {
+    let request = &undo.request;
+    if let Some(target) = &request.from {
+        return backup::plan(undo, target).await;
+    }
+    let from_history = async {
+        let (revision, at) = match &request.point {
+            RestorePoint::Time(time) => {
+                let time = parse_time(time)?;
+                (undo.client.revision_at(time).await??, format!(" at {}", Time::from_system_time(time)))
+            }
+            point => (point.revision().expect("only a namespace needs no restore point"), String::new()),
+        };
+        anyhow::Ok((plan_from_history(undo, revision).await?, at))
+    };
+    match (from_history.await, &undo.backup) {
+        // The namespace's deletion may have begun before the history does.
+        (Ok(((plan, _), _)), Some(target))
+            if request.selection.namespace().is_some() && !is_active(&plan) =>
+        {
+            backup::plan(undo, target).await
         }
-        (RestorePoint::History(revision), Some(namespace), _) => {
-            let lifetimes = history::lifetimes(client, namespace).await?;
-            Ok(history::plan_namespace(client, namespace, *revision, lifetimes).await?)
+        (Ok(((plan, steps), at)), _) => {
+            say!("comparing the keys with revision {}{at}", plan.revision);
+            Ok((plan, steps))
         }
-        (RestorePoint::BeforeDeletion, Some(namespace), _) => plan_before_deletion(undo, namespace).await,
-        (_, _, Some(target)) => backup::plan(undo, target).await,
-        (_, Some(_), None) => bail!(
-            "the cluster has no --backup-to setting. Specify the backup location with --from, or undo from the \
-             history: {}",
-            undo.command(&Request {
-                point: RestorePoint::BeforeDeletion,
-                should_apply: false,
-                ..request.clone()
-            })
-        ),
-        (_, None, None) => bail!(
-            "the cluster has no --backup-to setting. Specify the backup location with --from, or use --rev to \
-             undo from the history"
-        ),
+        (Err(error), Some(target)) if let Some(limitation) = limitation(&error) => {
+            say!("reading the continuous backup, because {limitation}");
+            backup::plan(undo, target).await
+        }
+        (Err(error), _) => Err(error),
+    }
+}
+
+fn is_active(plan: &Plan) -> bool {
+    plan.lifetimes.iter().any(|lifetime| lifetime.contains(plan.revision))
+}
+
+/// Returns why the history cannot answer, if that is the cause of `error`.
+fn limitation(error: &Error) -> Option<String> {
+    match error.downcast_ref().and_then(history::compacted_before) {
+        Some(oldest) => Some(format!("the history before revision {oldest} is compacted")),
+        None => error.downcast_ref().map(TimeError::to_string),
     }
 }
 
@@ -159,6 +217,13 @@ async fn plan_before_deletion(undo: &Undo<'_>, namespace: &Namespace) -> Result<
 
 /// Adds advice to an error from the planning phase, when nothing has been written yet.
 pub(super) fn explain_planning_error(undo: &Undo<'_>, error: Error) -> Error {
+    if let Some(limitation) = error.downcast_ref::<TimeError>() {
+        let no_backup =
+            if undo.backup.is_none() { ", and the cluster has no --backup-to setting" } else { "" };
+        return Kind::KeyNotFound.error(format!(
+            "{limitation}{no_backup}, so nothing was changed: give revisions instead of times"
+        ));
+    }
     let Some(cause) = error.downcast_ref() else { return error };
     let Some(oldest) = history::compacted_before(cause) else {
         return error.context("cannot plan the undo, so nothing was changed");
@@ -166,7 +231,7 @@ pub(super) fn explain_planning_error(undo: &Undo<'_>, error: Error) -> Error {
     let request = &undo.request;
     let advice = match (&request.point, &undo.backup) {
         (RestorePoint::History(revision), Some(_)) => {
-            let mut from_backup = Request { point: RestorePoint::Backup(*revision), ..request.clone() };
+            let mut from_backup = Request { point: RestorePoint::Revision(*revision), ..request.clone() };
             if request.reverts_puts() {
                 from_backup.as_of.get_or_insert(AsOf::Now);
             }
