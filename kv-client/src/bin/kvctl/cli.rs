@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::{Parser, Subcommand};
 
 use crate::commands::{
-    access, bench, cert, doctor, export, health, history, import, leader, lease, lock, ls, member, read,
-    snapshot, top, txn, undo, upgrade, watch, write,
+    access, apply, bench, cert, doctor, export, health, history, import, leader, lease, lock, ls, member,
+    read, snapshot, top, txn, undo, upgrade, watch, write,
 };
 use crate::options::{Global, ShellArgs};
 
@@ -100,8 +100,10 @@ pub(crate) enum Command {
     Upgrade(upgrade::UpgradeCommand),
     /// Import key-value pairs from a JSON Lines file or a running etcd
     Import(import::ImportArgs),
-    /// Export key-value pairs as JSON Lines, sorted by key
+    /// Export key-value pairs as JSON Lines, sorted by key, or as a directory of files
     Export(export::ExportArgs),
+    /// Make the keys under a prefix equal to a directory of files, in one revision
+    Apply(apply::ApplyArgs),
     /// Manage users
     #[command(subcommand)]
     User(access::UserCommand),
@@ -186,6 +188,9 @@ impl Command {
             Self::Incr(args) => Properties { key: Some(&args.key.0), ..exactly_once },
             Self::Txn(_) => exactly_once,
             Self::Undo(_) => Properties { is_bulk: true, is_paced: true, ..exactly_once },
+            Self::Apply(args) => {
+                Properties { key: Some(&args.prefix.0), is_bulk: true, is_paced: true, ..exactly_once }
+            }
             Self::Import(args) => Properties {
                 is_bulk: true,
                 is_paced: true,

@@ -1,6 +1,7 @@
 //! The subcommands, with one module for each group.
 
 pub(crate) mod access;
+pub(crate) mod apply;
 pub(crate) mod bench;
 pub(crate) mod cert;
 pub(crate) mod context;

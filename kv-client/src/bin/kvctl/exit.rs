@@ -23,6 +23,7 @@ Exit codes:
   7    authentication failed, or permission denied
   8    data corruption: nodes have different data at the same log index
   9    the transaction ran, but its results are incomplete
+  10   apply --exit-code found a difference
   130  interrupted (SIGINT)
   143  terminated (SIGTERM)";
 
@@ -131,6 +132,7 @@ pub(crate) enum Kind {
     NotPermitted = 7,
     Corrupt = 8,
     Incomplete = 9,
+    Drift = 10,
     Interrupted = 130,
     Terminated = 143,
 }

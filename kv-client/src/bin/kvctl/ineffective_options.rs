@@ -50,6 +50,7 @@ pub(crate) fn warnings(matches: &ArgMatches) -> Vec<String> {
                 );
             }
         }
+        "export" if has("dir") => warn(output.is_some(), "--output", "with --dir"),
         "export" => warn(output == Some(Format::Table), "--output table", "on an export, which is JSON"),
         "shell" => warn(has("keep_going") && io::stdin().is_terminal(), "--keep-going", "on a terminal"),
         _ => {}

@@ -5,8 +5,8 @@ use kv_client::Client;
 
 use crate::cli::{Command, OnSignal, Properties};
 use crate::commands::{
-    access, bench, cert, context, doctor, export, health, history, import, leader, lease, lock, ls, member,
-    read, snapshot, status, top, txn, undo, upgrade, watch, write,
+    access, apply, bench, cert, context, doctor, export, health, history, import, leader, lease, lock, ls,
+    member, read, snapshot, status, top, txn, undo, upgrade, watch, write,
 };
 use crate::options::Global;
 use crate::signals::Signals;
@@ -89,6 +89,7 @@ async fn dispatch(
         }
         Command::Import(args) => import::import(client, global, args).await?,
         Command::Export(args) => export::export(client, global, args).await?,
+        Command::Apply(args) => return apply::apply(client, global, args).await,
         Command::User(command) => access::user(client, global, command).await?,
         Command::Role(command) => access::role(client, global, command).await?,
         Command::Auth(command) => access::auth(client, command).await?,

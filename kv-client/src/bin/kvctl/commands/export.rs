@@ -1,4 +1,4 @@
-//! `kvctl export`: writes key-value pairs as JSON Lines.
+//! `kvctl export`: writes key-value pairs as JSON Lines, or as a directory of files.
 
 use std::io::{self, BufWriter, Write};
 use std::path::PathBuf;
@@ -8,6 +8,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 use kv_client::{Client, Scan};
 
+use super::apply::export_directory;
 use crate::jsonl::Pair;
 use crate::options::{Global, ReadArgs};
 use crate::output_file::{self, AtomicFile};
@@ -23,6 +24,15 @@ pub(crate) struct ExportArgs {
     /// with a lease gets the field lease, which makes import skip it.
     #[arg(default_value = "-")]
     file: PathBuf,
+    /// Write one file per key into this directory, for kvctl apply. Needs a --prefix that ends with /
+    ///
+    /// Keys with a lease are skipped, and a key that is not a safe path is an error. Only the owner can read the
+    /// files that are written. In an existing directory, .git and files that equal their keys are left alone.
+    #[arg(long, conflicts_with = "file", requires = "prefix")]
+    dir: Option<PathBuf>,
+    /// With --dir, replace files that differ from their keys, and delete files that have no key
+    #[arg(long, requires = "dir")]
+    force: bool,
     /// Export only keys with this prefix
     #[arg(long, default_value = "")]
     pub(crate) prefix: Key,
@@ -34,6 +44,9 @@ pub(crate) async fn export(client: &Client, global: &Global, args: ExportArgs) -
     let Key(prefix) = args.prefix;
     let total = if prefix.is_empty() { estimate_key_count(client, global).await } else { None };
     let scan = client.clone().with_reads(args.read.options(client, global).await?).prefix(&prefix);
+    if let Some(dir) = &args.dir {
+        return export_directory(scan, &prefix, dir, args.force).await;
+    }
     if output_file::is_stdout(&args.file) {
         return write_pairs(scan, total, &mut BufWriter::new(io::stdout().lock()), true).await;
     }
