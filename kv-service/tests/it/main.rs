@@ -1,6 +1,7 @@
 //! Tests with real `kvd` processes, real sockets and real disks.
 
 mod addresses;
+mod apply;
 mod backup;
 mod bootstrap;
 mod browser;
