@@ -37,6 +37,11 @@ async fn start_with_backup() -> (Cluster, Client) {
     (cluster, client)
 }
 
+/// The option that takes a restore point, and reads the backup even if the history could answer.
+fn to_backup_revision(cluster: &Cluster) -> String {
+    format!("--from {} --to-revision", cluster.scratch().join("target").display())
+}
+
 /// Builds a bash command with a clean environment, in which `kvctl` stores its plan files in the test's directory.
 fn shell(cluster: &Cluster, line: &str) -> Command {
     let binaries = Path::new(kvctl().get_program()).with_file_name("");
@@ -346,6 +351,40 @@ async fn the_continuous_backup_undoes_what_the_history_no_longer_has() {
 }
 
 #[tokio::test]
+async fn the_history_and_the_backup_give_the_same_plan_for_a_time() {
+    let (cluster, client) = start_with_backup().await;
+    let keys = ["a/deleted", "a/recreated", "a/twice", "a/updated", "a/updated-and-deleted", "a/unchanged"];
+    for key in keys {
+        put(&client, key, "old", 0).await;
+    }
+    let time = humantime::format_rfc3339_millis(SystemTime::now());
+    tokio::time::sleep(Duration::from_millis(2)).await;
+    for key in ["a/new", "a/new-and-deleted", "a/updated", "a/updated-and-deleted"] {
+        put(&client, key, "new", 0).await;
+    }
+    for key in ["a/deleted", "a/new-and-deleted", "a/recreated", "a/twice", "a/updated-and-deleted"] {
+        client.delete(key).await.unwrap();
+    }
+    for key in ["a/recreated", "a/twice"] {
+        put(&client, key, "again", 0).await;
+    }
+    let last = client.delete("a/twice").await.unwrap().revision;
+    let target = cluster.scratch().join("target");
+    for as_of in [" --as-of now", &format!(" --as-of {}", last - 3), ""] {
+        let args = format!("a/ --prefix --to-time {time}{as_of}");
+        let history = undo(&cluster, &args).await.succeeds();
+        let backup = undo(&cluster, &format!("{args} --from {}", target.display())).await.succeeds();
+        assert!(history.out == backup.out && !history.err.contains("backup"), "{history:?} {backup:?}");
+    }
+    let done = undo(&cluster, &format!("a/ --prefix --to-time {time} --yes")).await.succeeds();
+    assert!(done.err.contains("restore 2, skip-changed 4"), "{done:?}");
+    assert_eq!(client.get("a/updated-and-deleted").await.unwrap().value.unwrap().bytes, "new");
+    undo(&cluster, &format!("a/ --prefix --to-time {time} --as-of 1772373900"))
+        .await
+        .fails(3, &["write @1772373900"]);
+}
+
+#[tokio::test]
 #[ignore = "slow"]
 async fn an_undo_on_older_disks_uses_their_history_and_keeps_the_writes_before_the_delete() {
     let mut cluster = Cluster::plan(1, &[]);
@@ -373,10 +412,11 @@ async fn an_undo_on_older_disks_uses_their_history_and_keeps_the_writes_before_t
     let expected = state(&client).await;
     let created = put(&client, "a/new", "", 0).await;
     delete_prefix(&client).await;
-    let planned = undo(&cluster, &format!("a/ --prefix --to-revision {restore_point}")).await;
+    let point = to_backup_revision(&cluster);
+    let planned = undo(&cluster, &format!("a/ --prefix {point} {restore_point}")).await;
     let later = run_suggested(&cluster, &planned, "to include the newer keys").await.succeeds();
     assert_eq!(later.out, "restore      a/key\nrestore      a/new\n");
-    let done = undo(&cluster, &format!("a/ --prefix --to-revision {restore_point} --yes")).await.succeeds();
+    let done = undo(&cluster, &format!("a/ --prefix {point} {restore_point} --yes")).await.succeeds();
     assert_eq!(state(&client).await, expected);
     assert!(done.err.contains(&format!("Revision {created}, just before a deletion")), "{done:?}");
 }

@@ -155,8 +155,8 @@ fn the_error_for_an_unknown_record_contains_its_kind() {
     let bytes = snapshot(&sample());
     let header = 38;
     let mut newer_kind = bytes.clone();
-    newer_kind[header] = 13;
-    assert_matches!(restore_error(&newer_kind), RestoreError::Newer { number: 1, kind: 13, version: 1 });
+    newer_kind[header] = 15;
+    assert_matches!(restore_error(&newer_kind), RestoreError::Newer { number: 1, kind: 15, version: 1 });
     let mut newer_version = bytes;
     newer_version[header + 1] = 2;
     let error = restore_error(&newer_version);

@@ -147,6 +147,9 @@ async fn the_history_names_users_and_expiries_and_leads_to_the_undo() {
     let lines = json_lines(
         site.as_root("history pay/ --prefix --since=2020-01-01T00:00:00Z -o json").await.succeeds(),
     );
+    let from_backup =
+        site.as_root("history pay/ --prefix --since=2020-01-01T00:00:00Z --from backup -o json").await;
+    let from_backup = json_lines(from_backup.succeeds());
     let summary = |line: &Value| {
         format!("{} {} {} {}", line["user"], line["event"], line["key"], line["count"]).replace('"', "")
     };
@@ -158,22 +161,27 @@ async fn the_history_names_users_and_expiries_and_leads_to_the_undo() {
         "pay put pay/a 1",
     ];
     assert_eq!(Vec::from_iter(lines.iter().map(summary)), expected);
+    assert_eq!(Vec::from_iter(from_backup.iter().map(summary)), expected);
+    assert!(lines.iter().zip(&from_backup).all(|(history, backup)| history["time"] == backup["time"]));
     assert!(lines.iter().all(|line| line["time"].is_string()) && lines[1]["undo"].is_null());
     for format in ["table", "raw"] {
         let text = site
-            .as_root(&format!("history pay/b --since=2020-01-01T00:00:00Z -o {format}"))
+            .as_root(&format!("history pay/b --since=2020-01-01T00:00:00Z --from backup -o {format}"))
             .await
             .succeeds()
             .out;
         assert!(text.contains("undo pay/b --to-revision"), "{text}");
     }
-    let undo = lines[0]["undo"].as_str().unwrap().strip_prefix("kvctl ").unwrap();
+    let undo = from_backup[0]["undo"].as_str().unwrap().strip_prefix("kvctl ").unwrap();
     site.kvctl(&format!("{undo} --yes --plan-dir plans")).await.succeeds();
     assert_eq!(site.as_root("get pay/b").await.succeeds().out, "2");
 
     let cluster = crate::cluster::Cluster::start(1);
     let without_backup = format!("-e {} history key --since=2020-01-01T00:00:00Z", cluster.nodes[0].client);
-    site.kvctl(&without_backup).await.fails(1, &["no --backup-to"]);
+    for command in ["put key 1", "put key 2", "compact 3"] {
+        cluster.kvctl(&Vec::from_iter(command.split(' '))).await.succeeds();
+    }
+    site.kvctl(&without_backup).await.fails(3, &["only reaches back to revision 3", "no --backup-to"]);
     let foreign = without_backup.replace("history key", "history pay/b --from backup -o json");
     let lines = json_lines(site.kvctl(&foreign).await.succeeds());
     assert!(!lines.is_empty() && lines.iter().all(|line| line["undo"].is_null()), "{lines:?}");

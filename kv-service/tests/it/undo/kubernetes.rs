@@ -157,7 +157,8 @@ async fn the_backup_restores_the_last_version_that_was_not_terminating() {
     // A clean shutdown uploads the entries at once.
     assert!(cluster.nodes[0].terminate().await.success());
     cluster.nodes[0].start();
-    undo(&cluster, &format!("{CLAIM} --to-revision {good} --yes")).await.succeeds();
+    let restored = undo(&cluster, &format!("{CLAIM} {} {good} --yes", to_backup_revision(&cluster))).await;
+    restored.succeeds();
     assert_eq!(state(&client).await, expected);
 }
 

@@ -36,7 +36,7 @@ async fn every_form_names_later_writes_and_leads_to_their_last_values() {
     put(&client, EVENT, object("event", &[]), lease).await;
     client.delete(EVENT).await.unwrap();
 
-    for source in ["--rev", "--to-revision"] {
+    for source in ["--rev", "--to-revision", &to_backup_revision(&cluster)] {
         for (selection, named) in [
             (API, &[API][..]),
             (SECRET, &[SECRET]),
@@ -61,10 +61,11 @@ async fn every_form_names_later_writes_and_leads_to_their_last_values() {
         }
     }
     // Without --as-of, the Secret comes back with its last value anyway.
-    let planned = undo(&cluster, &format!("/registry/ --prefix --to-revision {point}")).await.succeeds();
-    assert!(planned.err.contains(API) && !planned.err.contains(SECRET), "{planned:?}");
-
-    assert!(!planned.err.contains(BOTH_UNDOS), "{planned:?}");
+    for source in ["--to-revision", &to_backup_revision(&cluster)] {
+        let planned = undo(&cluster, &format!("/registry/ --prefix {source} {point}")).await.succeeds();
+        assert!(planned.err.contains(API) && !planned.err.contains(SECRET), "{planned:?}");
+        assert!(!planned.err.contains(BOTH_UNDOS), "{planned:?}");
+    }
 
     let done = undo(&cluster, &format!("-n shop --rev {point} --as-of now --yes")).await.succeeds();
     assert!(
@@ -80,7 +81,7 @@ async fn every_form_names_later_writes_and_leads_to_their_last_values() {
 async fn a_later_revision_inside_the_mistake_does_not_replace_the_plan() {
     let (cluster, client) = start_with_backup().await;
     create_namespace(&client).await;
-    for source in ["--rev", "--to-revision"] {
+    for source in ["--rev", "--to-revision", &to_backup_revision(&cluster)] {
         for selection in ["-n shop", "/registry/ --prefix"] {
             put(&client, WEB, object("web", &[]), 0).await;
             let point = put(&client, SECRET, "old", 0).await;
@@ -104,11 +105,12 @@ async fn the_revision_suggested_for_a_namespace_precedes_its_deletion() {
     let (cluster, client) = start_with_backup().await;
     let (point, last_good) = write_around_a_point(&client).await;
     delete_namespace(&client).await;
-    for source in ["--rev", "--to-revision"] {
+    for source in ["--rev", "--to-revision", &to_backup_revision(&cluster)] {
         let planned = undo(&cluster, &format!("-n shop {source} {point}")).await.succeeds();
         assert!(planned.err.contains(API) && planned.err.contains(SECRET), "{planned:?}");
         let later = run_suggested(&cluster, &planned, NEWER_KEYS).await.succeeds();
-        assert!(later.err.contains(&format!("{source} {last_good} --yes")), "{later:?}");
+        let option = source.rsplit(' ').next().unwrap();
+        assert!(later.err.contains(&format!("{option} {last_good} --")), "{later:?}");
         assert!(!later.err.contains(NEWER_KEYS), "{later:?}");
     }
 }
@@ -119,7 +121,7 @@ async fn an_unknown_key_leads_to_the_list_of_deletes() {
     put(&client, WEB, "", 0).await;
     let point = put(&client, "/registry/services/specs/shop/web", "", 0).await;
     client.delete("/registry/services/specs/shop/web").await.unwrap();
-    for source in ["--rev", "--to-revision"] {
+    for source in ["--rev", "--to-revision", &to_backup_revision(&cluster)] {
         for selection in ["/registry/services/shop/web", "/registry/service/ --prefix"] {
             let planned = undo(&cluster, &format!("{selection} {source} {point}")).await.succeeds();
             assert!(planned.err.contains("exists at neither revision"), "{planned:?}");

@@ -46,7 +46,7 @@ async fn an_undo_from_the_history_neither_restores_nor_deletes_a_lock() {
 #[tokio::test]
 async fn an_undo_from_the_backup_neither_restores_nor_deletes_a_lock() {
     let (cluster, client) = start_with_backup().await;
-    assert_locks_are_left_alone(&cluster, &client, "--to-revision").await;
+    assert_locks_are_left_alone(&cluster, &client, &to_backup_revision(&cluster)).await;
 }
 
 #[tokio::test]

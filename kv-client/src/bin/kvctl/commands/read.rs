@@ -81,23 +81,16 @@ pub(crate) async fn get(client: &Client, global: &Global, args: GetArgs) -> Resu
 
 /// Prints a single value, with a trailing newline on a terminal or in `kvctl shell`.
 async fn get_key(client: &Client, global: &Global, key: Vec<u8>) -> Result<()> {
-    let Some((found, stamp)) = client.get_stamped(&key).await?.value else {
-        return Err(KeyNotFound(key).into());
-    };
+    if Format::or_default(global.output) == Format::Json {
+        let (found, stamp) = client.get_stamped(&key).await?.value.ok_or_else(|| KeyNotFound(key.clone()))?;
+        let pair = Pair::new(&key, Some(&found.bytes)).with_meta(found.meta).with_stamp(stamp.into());
+        return Ok(output::json(&mut io::stdout().lock(), &pair)?);
+    }
+    let found = client.get(&key).await?.value.ok_or(KeyNotFound(key))?;
     let mut out = io::stdout().lock();
-    match Format::or_default(global.output) {
-        Format::Json => {
-            output::json(
-                &mut out,
-                &Pair::new(&key, Some(&found.bytes)).with_meta(found.meta).with_stamp(stamp.into()),
-            )?;
-        }
-        Format::Table | Format::Raw => {
-            out.write_all(&output::document(&found.bytes))?;
-            if out.is_terminal() || global.shell.is_some() {
-                out.write_all(b"\n")?;
-            }
-        }
+    out.write_all(&output::document(&found.bytes))?;
+    if out.is_terminal() || global.shell.is_some() {
+        out.write_all(b"\n")?;
     }
     Ok(out.flush()?)
 }

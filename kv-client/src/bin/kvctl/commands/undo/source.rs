@@ -117,7 +117,16 @@ async fn plan_from_history(undo: &Undo<'_>, revision: u64) -> Result<(Plan, Step
         return Ok(history::plan_namespace(client, namespace, revision, lifetimes).await?);
     }
     let as_of = match &request.as_of {
-        Some(AsOf::Revision(as_of)) => Some(*as_of),
+        Some(AsOf::Revision(as_of)) => {
+            let newest = newest_revision(client, &request.selection.range()).await?;
+            if *as_of > newest {
+                return Err(Kind::KeyNotFound.error(format!(
+                    "--as-of {as_of} is after the cluster's current revision {newest}: if you meant a Unix timestamp, \
+                     write @{as_of}"
+                )));
+            }
+            Some(*as_of)
+        }
         Some(AsOf::Time(time)) => match client.revision_at(parse_time(time)?).await? {
             Err(TimeError::Future { .. }) => None,
             found => Some(found?),
