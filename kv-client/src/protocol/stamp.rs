@@ -81,7 +81,10 @@ pub enum TimeError {
         oldest: TimedRevision,
     },
     /// The time may be among revisions that have no time, or whose time another revision contradicts.
-    #[error("the history has no reliable times from {first} to {last}")]
+    #[error(
+        "the history has no reliable time {}, as after a restore, an upgrade to cluster version 8 or a wrong clock",
+        if first == last { format!("for {first}") } else { format!("from {first} to {last}") }
+    )]
     Unknown {
         /// The revision before those, or else the oldest one.
         first: TimedRevision,

@@ -59,6 +59,19 @@ fn the_format_of_the_handshake_has_not_changed() {
 }
 
 #[test]
+fn the_format_of_requests_for_stamps_has_not_changed() {
+    let request = |body| Request { id: 7, deadline_ms: 500, user: None, body };
+    let query = Query::Get { key: b"k".to_vec(), revision: 0 };
+    let consistency = Consistency::Serializable;
+    assert_golden(
+        &request(Body::StampedRead { consistency, min_revision: 1, query }),
+        "07f4030012010100016b00",
+    );
+    assert_golden(&request(Body::StampedWatch(WatchQuery::default())), "07f403001300000000000000");
+    assert_golden(&request(Body::RevisionAt { consistency, time_ms: 9 }), "07f40300140109");
+}
+
+#[test]
 fn the_format_of_requests_has_not_changed() {
     let request = |body| Request { id: 7, deadline_ms: 500, user: None, body };
     let tag = SessionTag { session: 4, sequence: 3, lowest_unacknowledged: 2 };
@@ -124,14 +137,6 @@ fn the_format_of_requests_has_not_changed() {
         &request(Body::SignCertificate { user: "u".into(), public_key: vec![4] }),
         "07f403001101750104",
     );
-    let query = Query::Get { key: b"k".to_vec(), revision: 0 };
-    let consistency = Consistency::Serializable;
-    assert_golden(
-        &request(Body::StampedRead { consistency, min_revision: 1, query }),
-        "07f4030012010100016b00",
-    );
-    assert_golden(&request(Body::StampedWatch(WatchQuery::default())), "07f403001300000000000000");
-    assert_golden(&request(Body::RevisionAt { consistency, time_ms: 9 }), "07f40300140109");
     let forwarded = Request { user: Some(UserId(5)), ..request(Body::Access) };
     assert_golden(&forwarded, "07f40301050c");
     assert_golden(&request(Body::Lease { lease: 9, after: b"k".to_vec() }), "07f403000909016b");

@@ -277,7 +277,7 @@ fn a_prefix_lists_its_keys_in_order_with_limit_and_after() {
     bed.run(&["get", "--prefix", "none"]).prints("");
     let table = "KEY  VALUE  REVISION  VERSION\nb    B      5         1\n";
     bed.run(&["-o", "table", "get", "--prefix", "b"]).prints(table);
-    let json = r#"{"key":"b","value":"B","create_revision":5,"mod_revision":5,"version":1,"lease":0,"format":"kvctl"}"#;
+    let json = r#"{"key":"b","value":"B","create_revision":5,"mod_revision":5,"version":1,"lease":0,"time":null,"user":null,"trigger":"unknown","format":"kvctl"}"#;
     bed.run(&["-o", "json", "get", "--prefix", "b"]).prints(format!("{json}\n"));
     bed.run(&["-o", "json", "get", "b"]).prints(format!("{json}\n"));
 }

@@ -302,7 +302,6 @@ impl Service {
     /// Like [`perform`](Self::perform), for a request that is already tracked in the metrics and has passed admission
     /// control.
     fn execute(self: &Arc<Self>, request: Request, reply: Reply) -> Submitted {
-        let user = request.context.caller.user;
         let reply = match self.check(&request).and_then(|()| self.admit_to_roles(&request, &reply)) {
             Ok(unapplied) => reply.with_unapplied(unapplied),
             Err(refusal) => {
@@ -315,6 +314,11 @@ impl Service {
             self.forward(identity, request, reply);
             return Submitted::done();
         }
+        self.execute_here(identity, request, reply)
+    }
+
+    fn execute_here(self: &Arc<Self>, identity: Identity, request: Request, reply: Reply) -> Submitted {
+        let user = request.context.caller.user;
         let Request {
             body,
             command,

@@ -16,6 +16,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use kv_client::command::{Command, Envelope, UserId};
 use parking_lot::{Mutex, MutexGuard};
 use raft_core::driver::Applied;
@@ -26,7 +27,7 @@ use raft_core::types::Term;
 use tokio::time::{sleep, timeout};
 
 use crate::store::wall_clock::WallClock;
-use crate::store::{self, Store, VERSION_5, encode_header};
+use crate::store::{self, Store, VERSION_2, VERSION_5, VERSION_8, encode_header, set_stamped};
 
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
@@ -110,9 +111,20 @@ impl ClusterClock {
         Self { time: Arc::default(), clock, wall }
     }
 
-    /// The wall-clock timestamp for an entry proposed now, in Unix milliseconds.
-    pub(crate) fn wall_ms(&self, cluster_version: Option<u32>) -> Option<u64> {
-        if cluster_version >= Some(VERSION_5) { self.wall.now_ms() } else { None }
+    /// Builds an entry that is proposed now, with the wall-clock time and the flags that the cluster version allows.
+    pub(crate) fn entry(
+        &self,
+        envelope: &Envelope,
+        wants_whole_results: bool,
+        version: Option<u32>,
+        body: Bytes,
+    ) -> node::Command {
+        let wall_ms = if version >= Some(VERSION_5) { self.wall.now_ms() } else { None };
+        let mut head = encode_header(envelope, wants_whole_results && version >= Some(VERSION_2), wall_ms);
+        if version >= Some(VERSION_8) {
+            set_stamped(&mut head);
+        }
+        node::Command { head, body }
     }
 
     pub(crate) const fn wall(&self) -> &WallClock {
@@ -157,8 +169,7 @@ impl ClusterClock {
     ) -> Result<Applied<store::Applied>, ProposeError> {
         let envelope = Envelope { tag: None, user: UserId::CLUSTER, cluster_time_micros: self.micros(term) };
         let version = node.observe().borrow().configuration.as_ref().map(|members| members.cluster_version());
-        let head = encode_header(&envelope, false, self.wall_ms(version));
-        node.propose(node::Command { head, body: body.into() }).await
+        node.propose(self.entry(&envelope, false, version, body.into())).await
     }
 }
 

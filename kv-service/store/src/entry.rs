@@ -6,8 +6,8 @@
 //! The wall-clock time is present only if the envelope has the flag `WALL_TIME`. It is a little-endian u64, in
 //! milliseconds since 1970.
 //!
-//! The flag `WHOLE_RESULTS` requires cluster version 2, `WALL_TIME` version 5, and `PROPOSAL_TAG` version 6. Clients
-//! never set them, so they are not part of [`Envelope`].
+//! The flag `WHOLE_RESULTS` requires cluster version 2, `WALL_TIME` version 5, `PROPOSAL_TAG` version 6, and `STAMPED`
+//! version 8. Clients never set them, so they are not part of [`Envelope`].
 
 use std::ops::Range;
 
@@ -29,7 +29,11 @@ const WALL_TIME: u8 = 2;
 /// recognises the entry. The store ignores the tag.
 const PROPOSAL_TAG: u8 = 4;
 
-const KNOWN_FLAGS: u8 = WHOLE_RESULTS | WALL_TIME | PROPOSAL_TAG;
+/// Flag: the leader records the time and the user of revisions. Version 8 also has logs without stamps, and a replay of
+/// those must reach the hashes that their backups have recorded.
+const STAMPED: u8 = 8;
+
+const KNOWN_FLAGS: u8 = WHOLE_RESULTS | WALL_TIME | PROPOSAL_TAG | STAMPED;
 
 /// The position of the session id and sequence number in an encoded envelope.
 const TAG_RANGE: Range<usize> = 2..18;
@@ -61,6 +65,7 @@ pub struct Entry<'a> {
     pub envelope: Envelope,
     pub wants_whole_results: bool,
     pub is_wide: bool,
+    pub is_stamped: bool,
     /// The leader's wall-clock time, in milliseconds since 1970.
     pub wall_ms: Option<u64>,
     pub command: Command<'a>,
@@ -73,6 +78,7 @@ impl<'a> Entry<'a> {
             envelope,
             wants_whole_results,
             is_wide: Command::is_wide(command),
+            is_stamped: payload[FLAGS_OFFSET] & STAMPED != 0,
             wall_ms: wall_ms_of(payload),
             command: Command::parse_wide(command)?,
         })
@@ -116,6 +122,11 @@ pub fn encode_header(
         bytes.extend_from_slice_copy(&wall_ms.to_le_bytes());
     }
     bytes
+}
+
+/// Makes an encoded header ask for a stamp.
+pub const fn set_stamped(header: &mut [u8]) {
+    header[FLAGS_OFFSET] |= STAMPED;
 }
 
 /// Adds a proposal tag to an encoded header without a session.

@@ -115,7 +115,7 @@ pub use builder::Builder;
 use content::{Content, changes_to_release, compacts, key_of_put, parse};
 pub use entry::{
     Entry, MAX_HEADER_BYTES, VERSION_2, VERSION_3, VERSION_5, VERSION_6, VERSION_7, VERSION_8, encode_header,
-    non_transaction_command, set_tag, tag_of, timestamps_of, trigger_of,
+    non_transaction_command, set_stamped, set_tag, tag_of, timestamps_of, trigger_of,
 };
 pub use forecast::{HistoryGrowth, Purpose, RoleGrowth};
 pub use housekeeping::{Claim, Offer, Preloaded};

@@ -60,7 +60,7 @@ impl State {
         id: EntryId,
         parsed: &Parsed<'_>,
     ) -> Result<Applied, CommandError> {
-        let Entry { envelope, wants_whole_results, is_wide, wall_ms, command } = match parsed {
+        let Entry { envelope, wants_whole_results, is_wide, is_stamped, wall_ms, command } = match parsed {
             // Before cluster version 3, snapshots cannot represent a wide transaction (one that may change a key several
             // times).
             Ok(Entry { is_wide: true, .. }) if self.cluster_version < VERSION_3 => {
@@ -83,7 +83,11 @@ impl State {
         let mut rules = Rules::new(long_results);
         rules.is_wide = *is_wide;
         rules.is_version_3 = self.cluster_version >= VERSION_3;
-        rules.stamp = self.stamp(user, *wall_ms, command);
+        let starts_stamps = *is_stamped && self.cluster_version >= VERSION_8;
+        // A restored cluster starts at a lower version, but only binaries that know stamps can load its state.
+        if self.keys.has_stamps || starts_stamps {
+            rules.stamp = self.stamp(user, *wall_ms, command);
+        }
         if *wants_whole_results {
             rules.max_built_bytes = self.activity.memory.awaited_bytes().max(MAX_RESULT_BYTES);
         }
@@ -102,10 +106,6 @@ impl State {
     }
 
     fn stamp(&self, user: UserId, wall_ms: Option<u64>, command: &Command<'_>) -> Stamp {
-        // A restored cluster starts at a lower version, but only binaries that know stamps can load its state.
-        if self.cluster_version < VERSION_8 && !self.keys.has_stamps {
-            return Stamp::UNKNOWN;
-        }
         let time_ms = wall_ms.filter(|time_ms| *time_ms >= MIN_PLAUSIBLE_TIME_MS);
         Stamp::new(self.authors.get(&user).cloned(), time_ms, trigger_of(user, command))
     }

@@ -102,6 +102,7 @@ async fn bad_input_changes_nothing_and_fails_the_dry_run_too() {
     for (files, code, reason) in [
         ("rmdir ../config", 1, "cannot read config"),
         ("mkdir .git empty; touch .git/HEAD", 1, "config has no files"),
+        ("touch .gitkeep", 1, "config has no files"),
         ("ln -s ../secret a", 1, "config/a leads out of the directory"),
         ("mkfifo a", 1, "config/a is a pipe"),
         ("touch leader", 4, "\"pay/config/leader\" has a file, but belongs to a lease"),

@@ -201,8 +201,8 @@ async fn a_delete_is_reversed_by_undo_and_by_a_point_in_time_restore() {
     // A clean shutdown flushes the backup, which otherwise lags by seconds.
     assert!(deployment.cluster.nodes[0].terminate().await.success());
     deployment.cluster.nodes[0].start();
-    deployment.run("compact 5").succeeds();
-    deployment.run("undo app/ --prefix --to-revision 4 --yes").succeeds();
+    let target = &deployment.production.backup_target;
+    deployment.run(&format!("undo app/ --prefix --to-revision 4 --yes --from {target}")).succeeds();
     deployment.assert_prints("get app/color", "blue");
 
     deployment.run("put app/color red").succeeds();

@@ -376,6 +376,8 @@ async fn the_history_and_the_backup_give_the_same_plan_for_a_time() {
         let backup = undo(&cluster, &format!("{args} --from {}", target.display())).await.succeeds();
         assert!(history.out == backup.out && !history.err.contains("backup"), "{history:?} {backup:?}");
     }
+    let mistyped = undo(&cluster, "a/ --prefix --to-time 2026-01-01T00:00Z --as-of now --yes").await;
+    mistyped.fails(1, &["oldest restore point", "nothing was changed"]);
     let done = undo(&cluster, &format!("a/ --prefix --to-time {time} --yes")).await.succeeds();
     assert!(done.err.contains("restore 2, skip-changed 4"), "{done:?}");
     assert_eq!(client.get("a/updated-and-deleted").await.unwrap().value.unwrap().bytes, "new");

@@ -13,13 +13,13 @@ use kv_client::protocol::{Body, Reason, Refusal};
 use raft_core::RoleName;
 use raft_core::driver::Applied;
 use raft_core::error::ProposeError;
-use raft_core::node::{self, Hooks, Observation, Submitted};
+use raft_core::node::{Hooks, Observation, Submitted};
 use raft_core::types::Term;
 use tokio::time::Instant;
 
 use crate::node::proposals::{Attempt, LogWindow, Settled, Tags};
 use crate::service::{Caller, Reply, Request, Service, ServiceResponse, Share, Stage};
-use crate::store::{self, AwaitedResult, Store, VERSION_2, VERSION_6};
+use crate::store::{self, AwaitedResult, Store, VERSION_6};
 use crate::tasks::workers::spawn;
 
 /// What identifies a write in the log.
@@ -86,10 +86,8 @@ impl Service {
         reply.enter(Stage::Consensus);
         let tag = if let Identity::Session(session) = identity { Some(session) } else { None };
         let envelope = Envelope { tag, user: caller.user, cluster_time_micros: self.cluster_time() };
-        let full_results = caller.wants_whole_results && self.cluster_version() >= Some(VERSION_2);
-        let wall_ms = self.parts.shared.clock.wall_ms(self.cluster_version());
-        let mut command =
-            node::Command { head: store::encode_header(&envelope, full_results, wall_ms), body };
+        let clock = &self.parts.shared.clock;
+        let mut command = clock.entry(&envelope, caller.wants_whole_results, self.cluster_version(), body);
         let held = (share, self.await_results(&reply));
         let service = Arc::clone(self);
         let respond = |service: Arc<Self>, reply: Reply, held| {

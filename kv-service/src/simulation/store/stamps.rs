@@ -15,7 +15,7 @@ use super::{Broken, check_seeds, require};
 use crate::store::export::{Export, Import};
 use crate::store::revision_clock::MIN_PLAUSIBLE_TIME_MS;
 use crate::store::testing::{Entry, apply_entry, restored, snapshot};
-use crate::store::{ChangeFilter, Keep, Store, VERSION_3, VERSION_7, VERSION_8, encode_header};
+use crate::store::{ChangeFilter, Keep, Store, VERSION_3, VERSION_7, VERSION_8, encode_header, set_stamped};
 
 const NAMES: [&str; 3] = ["ann", "bob", "cat"];
 const PASSWORD: PasswordHash = PasswordHash { iterations: 1, salt: [0; 16], hash: [0; 32] };
@@ -63,12 +63,13 @@ impl World {
 
     fn apply(&mut self, name: Option<&str>, trigger: Trigger, command: &Command<'_>) {
         self.now_ms += self.dice.below(3) * self.dice.below(5000);
-        let time_ms = Some(self.now_ms).filter(|_| !self.dice.chance(30));
+        let time_ms = (!self.dice.chance(30)).then_some(self.now_ms);
         let found = name.and_then(|name| self.members[0].access().find(name));
         let user = found.map_or(UserId::NONE, |(user, _)| user);
         let name = name.filter(|_| user != UserId::NONE).map(str::to_owned);
         let user = if trigger == Trigger::Expire { UserId::CLUSTER } else { user };
         let mut payload = encode_header(&Envelope { user, ..Envelope::default() }, false, time_ms).to_vec();
+        set_stamped(&mut payload);
         command.encode(&mut payload).unwrap();
         let before = self.revision();
         for member in &mut self.members {

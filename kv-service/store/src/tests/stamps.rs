@@ -5,7 +5,7 @@ use kv_client::command::Envelope;
 
 use super::*;
 use crate::revision_clock::MIN_PLAUSIBLE_TIME_MS;
-use crate::{VERSION_8, encode_header};
+use crate::{VERSION_8, encode_header, set_stamped};
 
 const fn ms(seconds: u64) -> u64 {
     MIN_PLAUSIBLE_TIME_MS + seconds * 1000
@@ -17,6 +17,7 @@ fn written_at(times_ms: impl IntoIterator<Item = u64>) -> Store {
     store.state.cluster_version = VERSION_8;
     for time_ms in times_ms {
         let mut payload = encode_header(&Envelope::default(), false, Some(time_ms)).to_vec();
+        set_stamped(&mut payload);
         put(b"key", b"value").encode(&mut payload).unwrap();
         apply_entry(&mut store, Entry { kind: EntryKind::Normal, payload });
     }

@@ -126,12 +126,12 @@ async fn a_team_finds_and_undoes_a_bad_change_after_a_leader_change_and_a_restar
     assert!(note["user"] == "oncall" && team.json("get pay/note").await[0] == note);
     team.sh(&format!("kvctl get pay/note --at {last}")).await.fails(3, &["only reaches back to revision"]);
     team.sh("kvctl get pay/note --at 2100-01-01T00:00Z").await.fails(3, &["in the future"]);
-    for command in ["history pay/note --since", "undo pay/note --to-time"] {
-        team.sh(&format!("kvctl {command} {last}"))
-            .await
-            .fails(1, &["only reaches back to revision", "cannot run kvd"]);
-    }
-    team.sh(&format!("kvctl history other/key --since {}", moment().await)).await.fails(7, &[]);
+    let partial = team.sh(&format!("kvctl history pay/note --since {last}")).await;
+    assert!(partial.out.contains("oncall"), "{partial:?}");
+    partial.fails(3, &["only reaches back to revision", "cannot run kvd"]);
+    let undo = team.sh(&format!("kvctl undo pay/note --to-time {last}")).await;
+    undo.fails(1, &["only reaches back to revision", "cannot run kvd"]);
+    team.sh(&format!("kvctl history other/ --prefix --since {}", moment().await)).await.fails(7, &[]);
     let from_backup = site.as_root(&format!("history pay/note --since {last} -o json")).await.succeeds();
     let from_backup: Value = serde_json::from_str(&from_backup.out).unwrap();
     assert_eq!([&from_backup["user"], &from_backup["time"]], [&note["user"], &note["time"]]);

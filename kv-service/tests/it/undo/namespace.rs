@@ -103,8 +103,8 @@ async fn a_terminating_or_recreated_namespace_is_refused_and_its_plan_is_kept() 
     undo(&cluster, &format!("-n shop --rev {mid_deletion} --yes"))
         .await
         .fails(4, &[&format!("--rev {last}")]);
-    let too_early = undo(&cluster, "-n shop --to-time '1h ago'").await;
-    run_suggested(&cluster, &too_early, "before the deletion began").await.fails(4, &["still terminating"]);
+    let without_backup = undo(&cluster, "-n shop --to-time '1h ago'").await;
+    run_suggested(&cluster, &without_backup, "undo from the history").await.fails(4, &["still terminating"]);
     undo(&cluster, &args).await.fails(4, &["still terminating"]);
     client.delete(NAMESPACE).await.unwrap();
     put(&client, NAMESPACE, object("new", &[]), 0).await;

@@ -100,7 +100,7 @@ pub(crate) async fn apply(client: &Client, global: &Global, args: ApplyArgs) -> 
     };
     let directory = spawn_blocking(read_files).await??;
     ensure!(
-        !directory.files.is_empty(),
+        !directory.is_empty(),
         "the directory {} has no files, so nothing was changed: check the path. To delete all keys, use kvctl del --prefix",
         args.dir.display()
     );

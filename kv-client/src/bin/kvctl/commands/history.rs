@@ -40,7 +40,7 @@ pub(crate) struct HistoryArgs {
     /// Maximum number of revisions
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = value_parser!(u64).range(1..))]
     limit: u64,
-    /// List only the changes before this revision or time
+    /// List only the changes before this revision or time; a Unix time needs its @
     #[arg(long, value_name = "MOMENT", overrides_with = "before", allow_hyphen_values = true)]
     before: Option<Moment>,
     /// List only the revisions that deleted a key

@@ -32,6 +32,13 @@ impl Directory {
         walk.directory(path, &root, prefix)?;
         Ok(walk.found)
     }
+
+    /// Git cannot store an empty directory, so an empty hidden file such as `.gitkeep` stands in for one.
+    pub(super) fn is_empty(&self) -> bool {
+        let is_hidden =
+            |key: &[u8]| key.rsplit(|byte| *byte == b'/').next().is_some_and(|name| name.starts_with(b"."));
+        self.files.iter().all(|(key, value)| value.is_empty() && is_hidden(key))
+    }
 }
 
 struct Walk<'a> {

@@ -150,9 +150,12 @@ fn write(path: &Path, value: &[u8]) -> io::Result<()> {
     if path.is_dir() {
         fs::remove_dir(path)?;
     }
+    let replaced = path.metadata().ok();
     let mut file = AtomicFile::create(path)?;
     file.write_all(value)?;
-    file.finish()
+    file.finish()?;
+    // Git tracks the executable bit, and another user's service may read the file.
+    replaced.map_or(Ok(()), |replaced| fs::set_permissions(path, replaced.permissions()))
 }
 
 #[cfg(test)]

@@ -4,10 +4,10 @@ use std::io::{self, BufWriter, Write};
 use std::time::SystemTime;
 
 use anyhow::{Context, Result};
-use kv_client::command::MAX_KEY_BYTES;
+use kv_client::command::{MAX_KEY_BYTES, RangeQuery};
 use kv_client::internal::browsing::{Kind, Revision};
 use kv_client::internal::escape::printable;
-use kv_client::internal::time::Time;
+use kv_client::internal::time::{Time, parse_now};
 use kv_client::internal::undo::{Audit, AuditedRevision, deletion_event};
 use kv_client::protocol::TimedRevision;
 use kv_client::{Client, TimeError};
@@ -33,14 +33,30 @@ pub(super) async fn history(
     args: &HistoryArgs,
     since: SystemTime,
 ) -> Result<()> {
-    let limitation = match &args.from {
-        Some(_) => None,
-        None => match from_history(client, global, args, since).await? {
-            Ok(listed) => return print(global, args, &listed),
-            Err(limitation) => Some(limitation),
-        },
+    let key = args.key.0.clone();
+    let range = if args.prefix { Selection::Prefix(key) } else { Selection::Key(key) }.range();
+    // This read fails unless the user may read all selected keys, so an empty list means that none has changed.
+    let newest = newest_revision(client, &range).await?;
+    let from_backup = from_backup(client, global, args, since, &range, newest);
+    if args.from.is_some() {
+        return print(global, args, &from_backup.await?);
+    }
+    let limitation = match from_history(client, global, args, since).await? {
+        Ok(listed) => return print(global, args, &listed),
+        Err(limitation) => limitation,
     };
-    print(global, args, &from_backup(client, global, args, since, limitation).await?)
+    let error = match from_backup.await {
+        Ok(listed) => return print(global, args, &listed),
+        Err(error) => error,
+    };
+    let known = what_the_history_has(client, global, args, since).await?;
+    if !known.0.revisions.is_empty() {
+        print(global, args, &known)?;
+    }
+    Err(exit::Kind::KeyNotFound.error(format!(
+        "the list may be incomplete, so give a later time or leave out --since: {limitation}, and the backup is not \
+         available: {error:#}"
+    )))
 }
 
 async fn from_history(
@@ -54,19 +70,43 @@ async fn from_history(
         found => Ok(found),
     };
     let before = match args.before {
-        Some(Moment::Revision(revision)) => Ok(revision),
         Some(Moment::Time(time)) => last_before(time).await?.map(|revision| revision + 1),
-        None => Ok(u64::MAX),
+        _ => Ok(before_revision(args)),
     };
     let (after, before) = match (last_before(since).await?, before) {
         (Ok(after), Ok(before)) => (after, before),
         (Err(limitation), _) | (_, Err(limitation)) => return Ok(Err(limitation)),
     };
     let mut reader = Reader::new(client, global, &args.freshness)?;
-    let Listing { revisions, next, oldest } = list(&mut reader, global, args, after, before).await?;
-    if oldest > after {
-        return Ok(Err(TimeError::TooEarly { oldest: TimedRevision::new(oldest, None) }));
+    let listing = list(&mut reader, global, args, after, before).await?;
+    if listing.oldest > after {
+        return Ok(Err(TimeError::TooEarly { oldest: TimedRevision::new(listing.oldest, None) }));
     }
+    Ok(Ok(audit(listing)))
+}
+
+/// Lists the newest changes, except those whose own time is outside the requested period.
+async fn what_the_history_has(
+    client: &Client,
+    global: &Global,
+    args: &HistoryArgs,
+    since: SystemTime,
+) -> Result<Listed> {
+    let mut reader = Reader::new(client, global, &args.freshness)?;
+    let mut listing = list(&mut reader, global, args, 0, before_revision(args)).await?;
+    let is_in_period =
+        |time| time >= since && !matches!(args.before, Some(Moment::Time(before)) if time >= before);
+    listing.revisions.retain(|entry| {
+        entry.stamp.time.as_deref().is_none_or(|time| parse_now(time).is_ok_and(is_in_period))
+    });
+    Ok(audit(listing))
+}
+
+const fn before_revision(args: &HistoryArgs) -> u64 {
+    if let Some(Moment::Revision(revision)) = args.before { revision } else { u64::MAX }
+}
+
+fn audit(Listing { revisions, next, .. }: Listing) -> Listed {
     let audited = |entry: Revision| {
         let event =
             if entry.kind == Kind::Delete { deletion_event(entry.stamp.trigger) } else { event(entry.kind) };
@@ -81,7 +121,7 @@ async fn from_history(
         (audited, entry.undo)
     };
     let (revisions, undos) = revisions.into_iter().map(audited).unzip();
-    Ok(Ok((Audit { revisions, has_more: next.is_some(), ..Audit::default() }, undos)))
+    (Audit { revisions, has_more: next.is_some(), ..Audit::default() }, undos)
 }
 
 fn print(global: &Global, args: &HistoryArgs, (audit, undos): &Listed) -> Result<()> {
@@ -136,42 +176,29 @@ fn print(global: &Global, args: &HistoryArgs, (audit, undos): &Listed) -> Result
     Ok(())
 }
 
-/// `limitation` is why the history cannot answer, if it was asked.
 async fn from_backup(
     client: &Client,
     global: &Global,
     args: &HistoryArgs,
     since: SystemTime,
-    limitation: Option<TimeError>,
+    range: &RangeQuery,
+    newest: u64,
 ) -> Result<Listed> {
-    let key = args.key.0.clone();
-    let selection = if args.prefix { Selection::Prefix(key) } else { Selection::Key(key) };
-    let range = selection.range();
-    let newest = newest_revision(client, &range).await?;
     let nodes = fetch_statuses(client, global).await;
     let cluster = nodes.iter().flat_map(|node| &node.status).find_map(|status| status.cluster_id.as_ref());
-    let mut options = range_options(cluster.context("no node reports its cluster ID")?, newest, &range);
+    let mut options = range_options(cluster.context("no node reports its cluster ID")?, newest, range);
     options.push(format!("--since={}", Time::from_system_time(since)));
-    let before = if let Some(Moment::Revision(revision)) = args.before { revision } else { u64::MAX };
-    options.push(format!("--before={before}"));
+    options.push(format!("--before={}", before_revision(args)));
     if let Some(Moment::Time(time)) = args.before {
         options.push(format!("--before-time={}", Time::from_system_time(time)));
     }
     options.push(format!("--limit={}", args.limit));
     options.extend(args.only_deletes.then(|| "--only-deletes".to_owned()));
-    let limitation = limitation.map(|limitation| format!("{limitation}, and ")).unwrap_or_default();
-    let Some(target) = args.from.clone().or_else(|| configured_target(&nodes)) else {
-        return Err(exit::Kind::KeyNotFound.error(format!(
-            "{limitation}the cluster has no --backup-to setting (see backup.md#continuous-backup): give a later time, \
-             or leave out --since"
-        )));
-    };
-    let read = async {
-        let mut reader =
-            BackupReader::start("history", options, &target, "cannot read the continuous backup")?;
-        reader.next::<Audit>().await?.context(UNREADABLE)
-    };
-    let audit = read.await.with_context(|| format!("{limitation}the backup is not available"))?;
+    let target = args.from.clone().or_else(|| configured_target(&nodes));
+    let target =
+        target.context("the cluster has no --backup-to setting (see backup.md#continuous-backup)")?;
+    let mut reader = BackupReader::start("history", options, &target, "cannot read the continuous backup")?;
+    let audit: Audit = reader.next().await?.context(UNREADABLE)?;
     let undo = |entry: &AuditedRevision| {
         // The keys of a lease that has ended cannot come back, and a command line cannot hold a NUL byte.
         let is_possible = !matches!(&*entry.event, "expire" | "revoke") && !entry.key.contains(&0);

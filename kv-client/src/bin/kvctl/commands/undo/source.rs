@@ -9,11 +9,15 @@ use kv_client::internal::escape::printable;
 use kv_client::internal::time::{Time, parse_now};
 use kv_client::internal::undo::kubernetes::Namespace;
 use kv_client::internal::undo::{Lifetime, Plan, Step};
+use kv_client::protocol::TimedRevision;
 
 use super::plan_file::PlanFile;
 use super::request::{AsOf, Request, RestorePoint};
 use super::{Undo, backup, history, newest_revision};
 use crate::exit::Kind;
+
+/// The revision of a store that has never been written.
+const EMPTY_REVISION: u64 = 1;
 
 /// A stream of steps, sorted by key.
 pub(super) type Steps = LocalBoxStream<'static, Result<Step>>;
@@ -121,8 +125,8 @@ async fn plan_from_history(undo: &Undo<'_>, revision: u64) -> Result<(Plan, Step
             let newest = newest_revision(client, &request.selection.range()).await?;
             if *as_of > newest {
                 return Err(Kind::KeyNotFound.error(format!(
-                    "--as-of {as_of} is after the cluster's current revision {newest}: if you meant a Unix timestamp, \
-                     write @{as_of}"
+                    "--as-of {as_of} is after the cluster's current revision {newest}, so nothing was changed: if you \
+                     meant a Unix timestamp, write @{as_of}"
                 )));
             }
             Some(*as_of)
@@ -155,7 +159,12 @@ async fn plan_from_either(undo: &Undo<'_>) -> Result<(Plan, Steps)> {
         let (revision, at) = match &request.point {
             RestorePoint::Time(time) => {
                 let time = parse_time(time)?;
-                (undo.client.revision_at(time).await??, format!(" at {}", Time::from_system_time(time)))
+                let revision = undo.client.revision_at(time).await??;
+                // The history cannot tell whether the cluster existed then, and a mistyped year must not delete all keys.
+                if revision == EMPTY_REVISION {
+                    return Err(TimeError::TooEarly { oldest: TimedRevision::new(revision + 1, None) }.into());
+                }
+                (revision, format!(" at {}", Time::from_system_time(time)))
             }
             point => (point.revision().expect("only a namespace needs no restore point"), String::new()),
         };
@@ -188,7 +197,10 @@ fn is_active(plan: &Plan) -> bool {
 fn limitation(error: &Error) -> Option<String> {
     match error.downcast_ref().and_then(history::compacted_before) {
         Some(oldest) => Some(format!("the history before revision {oldest} is compacted")),
-        None => error.downcast_ref().map(TimeError::to_string),
+        None => error
+            .downcast_ref()
+            .filter(|error| !matches!(error, TimeError::Future { .. }))
+            .map(TimeError::to_string),
     }
 }
 
@@ -229,9 +241,18 @@ pub(super) fn explain_planning_error(undo: &Undo<'_>, error: Error) -> Error {
     if let Some(limitation) = error.downcast_ref::<TimeError>() {
         let no_backup =
             if undo.backup.is_none() { ", and the cluster has no --backup-to setting" } else { "" };
-        return Kind::KeyNotFound.error(format!(
-            "{limitation}{no_backup}, so nothing was changed: give revisions instead of times"
-        ));
+        let advice = match undo.request.selection.namespace() {
+            Some(_) => {
+                let search = Request {
+                    point: RestorePoint::BeforeDeletion,
+                    should_apply: false,
+                    ..undo.request.clone()
+                };
+                format!("give a revision, or undo from the history: {}", undo.command(&search))
+            }
+            None => "give another time, or a revision from kvctl history".to_owned(),
+        };
+        return Kind::KeyNotFound.error(format!("{limitation}{no_backup}, so nothing was changed; {advice}"));
     }
     let Some(cause) = error.downcast_ref() else { return error };
     let Some(oldest) = history::compacted_before(cause) else {
