@@ -9,12 +9,13 @@ use kv_client::command::{
 };
 use kv_client::{TimeError, Trigger};
 use raft_core::block::EntryKind;
+use raft_core::state_machine::StateMachine;
 use raft_core::testing::dice::Dice;
 
 use super::{Broken, check_seeds, require};
 use crate::store::export::{Export, Import};
 use crate::store::revision_clock::MIN_PLAUSIBLE_TIME_MS;
-use crate::store::testing::{Entry, apply_entry, restored, snapshot};
+use crate::store::testing::{Entry, apply_entry, snapshot};
 use crate::store::{ChangeFilter, Keep, Store, VERSION_3, VERSION_7, VERSION_8, encode_header, set_stamped};
 
 const NAMES: [&str; 3] = ["ann", "bob", "cat"];
@@ -140,7 +141,9 @@ impl World {
     }
 
     fn reload(&mut self) -> Result<(), Broken> {
-        self.members[1] = restored(&snapshot(&self.members[1]));
+        let saved = snapshot(&self.members[1]);
+        let loaded = self.members[1].restore(&mut &saved[..]);
+        require("stamps are lost", loaded.is_ok(), || format!("a snapshot does not open: {loaded:?}"))?;
         let imported = through_etcd_format(&self.members[2]);
         require("stamps are lost", imported.is_some(), || {
             "a backup in etcd's format does not open".to_owned()
