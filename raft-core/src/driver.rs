@@ -42,7 +42,7 @@ use applier::Applier;
 use effects::Observers;
 use effects::failed_proposal;
 use proposals::Proposals;
-use schedule::Schedule;
+use schedule::{Schedule, SnapshotSize};
 use snapshot_stagger::SnapshotStagger;
 use unreadable::ReadErrorFlag;
 
@@ -50,7 +50,7 @@ use unreadable::ReadErrorFlag;
 ///
 /// A snapshot is due when the entries applied since the newest snapshot reach a size limit: `every_bytes` or the size of
 /// that snapshot, whichever is larger. For a large state of constant size, the node therefore writes about one snapshot
-/// byte per log byte. `[Ongaro §5.1.2]`
+/// byte per log byte. `[Ongaro §5.1.2]` A compressed snapshot counts as at least a quarter of its uncompressed size.
 ///
 /// A snapshot is also due when the log store's disk writes since the newest snapshot add up to twice that limit. This
 /// matters for small writes, because each one occupies a whole disk page.
@@ -263,8 +263,9 @@ where
             state_job::restore(&mut state_machine, &mut *reader, last)
                 .map_err(|source| StartError::Restore { last, source })?;
         }
-        let snapshot_bytes = snapshots.latest().map_or(0, |info| info.length);
-        let schedule = Schedule::new(policy, snapshot_bytes, recovered.last.index);
+        let file = snapshots.latest().map_or(0, |info| info.length);
+        let size = SnapshotSize { file, uncompressed: snapshots.uncompressed_bytes() };
+        let schedule = Schedule::new(policy, size, recovered.last.index);
         let repair_interval = options.election_timeout.saturating_mul(REPAIR_INTERVAL);
         let (max_batch_bytes, max_entry_bytes) = (options.max_message_bytes, options.max_entry_bytes);
         let base_at_start = recovered.base.index;
@@ -402,7 +403,12 @@ where
 
     /// The size of the newest snapshot in bytes, or 0 if there is none.
     pub const fn snapshot_bytes(&self) -> u64 {
-        self.applier.schedule.snapshot_bytes()
+        self.applier.schedule.newest().file
+    }
+
+    /// See [`SnapshotStore::uncompressed_bytes`].
+    pub const fn uncompressed_snapshot_bytes(&self) -> u64 {
+        self.applier.schedule.newest().uncompressed
     }
 
     /// The expected size of the next snapshot in bytes. If the node has failed to receive a snapshot that it

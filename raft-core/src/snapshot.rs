@@ -51,7 +51,7 @@ pub struct SnapshotInfo {
     /// The length of a chunk in bytes, at least 1. The last chunk can be shorter.
     pub chunk_bytes: u32,
     /// The BLAKE3 hash of the whole file, which identifies the file. Snapshots with the same last entry are
-    /// identical on all nodes.
+    /// identical on all nodes that run the same binary.
     pub digest: [u8; 32],
 }
 

@@ -330,6 +330,12 @@ pub trait SnapshotStore {
     /// Returns the newest published snapshot.
     fn latest(&self) -> Option<SnapshotInfo>;
 
+    /// The size of the state in the newest published snapshot before compression, or 0 if there is no snapshot. A store
+    /// that compresses must override this method, because the [policy](crate::driver::SnapshotPolicy) depends on it.
+    fn uncompressed_bytes(&self) -> u64 {
+        self.latest().map_or(0, |info| info.length)
+    }
+
     /// Writes, verifies and publishes `view` in the background. The store then reports
     /// [`SnapshotEvent::Created`] or [`SnapshotEvent::Failed`]. The store writes one snapshot at a time. If
     /// the newest stored snapshot also ends at `meta.last`, the store replaces that snapshot. The driver uses

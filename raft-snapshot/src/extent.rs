@@ -47,15 +47,26 @@ impl Extent {
         self.unread.is_empty()
     }
 
-    /// Moves unread content to `out`, and returns its length.
-    pub(crate) fn read(&mut self, out: &mut [u8]) -> usize {
-        let Some(content) = self.unread.front_mut() else { return 0 };
-        let length = content.len().min(out.len());
-        out[..length].copy_from_slice(&self.buffer[self.start + content.start..][..length]);
+    /// The next unread bytes, up to the end of their page. Empty only if the extent is.
+    pub(crate) fn peek(&self) -> &[u8] {
+        self.unread.front().map_or(&[], |content| self.bytes(content.clone()))
+    }
+
+    /// Marks the first `length` bytes of [`peek`](Self::peek) as read.
+    pub(crate) fn consume(&mut self, length: usize) {
+        let Some(content) = self.unread.front_mut() else { return };
         content.start += length;
         if content.start == content.end {
             self.unread.pop_front();
         }
+    }
+
+    /// Moves unread content to `out`, and returns its length.
+    pub(crate) fn read(&mut self, out: &mut [u8]) -> usize {
+        let content = self.peek();
+        let length = content.len().min(out.len());
+        out[..length].copy_from_slice(&content[..length]);
+        self.consume(length);
         length
     }
 }

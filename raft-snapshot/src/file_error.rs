@@ -93,6 +93,14 @@ pub enum Flaw {
         /// The expected BLAKE3 hash, for example from the file's trailer or from the leader's snapshot offer.
         expected: [u8; 32],
     },
+    /// All CRCs match, but the body is not what this crate compresses.
+    #[error(
+        "cannot decompress the body: {source}; check the disk and the memory of the node that wrote the file"
+    )]
+    Compression {
+        /// The error of the codec.
+        source: io::Error,
+    },
     /// The file is intact, but its metadata does not match its file name or the leader's offer.
     #[error(
         "found a snapshot of {} (expected {}); check whether the file was renamed",

@@ -20,15 +20,22 @@ pub(crate) const TRAILER_BYTES: usize = 60;
 
 const MAGIC: [u8; 8] = *b"RAFTSNAP";
 const END_MAGIC: [u8; 8] = *b"SNAPEND\n";
-const FORMAT_VERSION: u32 = 1;
 /// Supported feature bits (none yet). A file with an unknown feature bit is rejected.
 const FEATURES: u32 = 0;
 /// Combined size of the preamble and the header fields that precede the configuration.
 const HEADER_FIXED_BYTES: usize = PREAMBLE_BYTES + 8;
 
+/// How the body is stored. The numbers are the format versions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Encoding {
+    Plain = 1,
+    Zstd = 2,
+}
+
 /// The first bytes of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Preamble {
+    pub(crate) encoding: Encoding,
     /// Page size in bytes. The last page may be shorter.
     pub(crate) page_bytes: u32,
     /// Length of preamble and header together, in bytes, without page checksums.
@@ -43,7 +50,7 @@ impl Preamble {
     fn encode(self, out: &mut Vec<u8>) {
         let start = out.len();
         out.extend_from_slice(&MAGIC);
-        for field in [FORMAT_VERSION, FEATURES, self.page_bytes, self.header_bytes] {
+        for field in [self.encoding as u32, FEATURES, self.page_bytes, self.header_bytes] {
             out.extend_from_slice(&field.to_le_bytes());
         }
         out.extend_from_slice(&self.last.index.0.to_le_bytes());
@@ -58,7 +65,7 @@ impl Preamble {
         check_magic(bytes, 0, 0, MAGIC)?;
         check_checksum(bytes, 44).map_err(checksum_error(Part::Preamble, 0))?;
         for (field, at, supported) in [
-            ("snapshot format version", 8, FORMAT_VERSION),
+            ("snapshot format version", 8, Encoding::Zstd as u32),
             ("snapshot feature set", 12, FEATURES),
             ("state version", 40, max_state_version),
         ] {
@@ -67,13 +74,15 @@ impl Preamble {
                 return Err(Flaw::Unsupported { field, found, supported });
             }
         }
+        let version = u32_at(bytes, 8);
         let preamble = Self {
+            encoding: if version == Encoding::Zstd as u32 { Encoding::Zstd } else { Encoding::Plain },
             page_bytes: u32_at(bytes, 16),
             header_bytes: u32_at(bytes, 20),
             last: EntryId::new(Term(u64_at(bytes, 32)), LogIndex(u64_at(bytes, 24))),
             state_version: u32_at(bytes, 40),
         };
-        check("format version", 8, u32_at(bytes, 8).into(), FORMAT_VERSION.into())?;
+        check("format version", 8, version.into(), preamble.encoding as u64)?;
         let page_bytes = preamble.page_bytes.clamp(MIN_PAGE_BYTES, MAX_PAGE_BYTES);
         check("page size", 16, preamble.page_bytes.into(), page_bytes.into())?;
         let header_bytes = preamble.header_bytes.max(HEADER_FIXED_BYTES as u32);
@@ -83,7 +92,12 @@ impl Preamble {
 }
 
 /// Encodes a snapshot's preamble and header. The header holds the cluster configuration and its log index.
-pub(crate) fn encode_header(meta: &SnapshotMeta, page_bytes: u32, state_version: u32) -> Vec<u8> {
+pub(crate) fn encode_header(
+    meta: &SnapshotMeta,
+    encoding: Encoding,
+    page_bytes: u32,
+    state_version: u32,
+) -> Vec<u8> {
     let mut configuration = Vec::new();
     if let Some(members) = &meta.configuration {
         members.encode(&mut configuration);
@@ -91,7 +105,7 @@ pub(crate) fn encode_header(meta: &SnapshotMeta, page_bytes: u32, state_version:
     let header_bytes = u32::try_from(HEADER_FIXED_BYTES + configuration.len())
         .expect("a configuration is one log entry, which is below 4 GiB");
     let mut header = Vec::with_capacity(header_bytes as usize);
-    Preamble { page_bytes, header_bytes, last: meta.last, state_version }.encode(&mut header);
+    Preamble { encoding, page_bytes, header_bytes, last: meta.last, state_version }.encode(&mut header);
     header.extend_from_slice(&meta.configuration_index.0.to_le_bytes());
     header.extend_from_slice(&configuration);
     header
@@ -114,7 +128,7 @@ pub(crate) fn decode_header(bytes: &[u8], last: EntryId) -> Result<SnapshotMeta,
 /// The last bytes of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Trailer {
-    /// Length in bytes of the body, which is the serialised state machine.
+    /// Length in bytes of the body, which is the serialised state machine, before any compression.
     pub(crate) body_bytes: u64,
     /// Number of pages.
     pub(crate) pages: u64,

@@ -20,6 +20,8 @@ use crate::scan::Verified;
 pub struct Inspected {
     /// The file.
     pub path: PathBuf,
+    /// The length of the state before compression, or 0 if something is wrong with the file.
+    pub uncompressed_bytes: u64,
     /// The snapshot's metadata and a reader for its state, or what is wrong with the file.
     pub contents: Result<(SnapshotInfo, Box<dyn Read + Send>), FileError>,
 }
@@ -48,14 +50,15 @@ pub fn inspect<F: Fs>(dir: &Path, fs: &F, options: Options) -> Result<Vec<Inspec
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
             file => file.map_err(fs_error("open the file", &path))?,
         };
-        let read = Verified::read(file, &options);
-        let contents = read.and_then(|snapshot| snapshot.check_name(last)).map(|snapshot| {
+        let read = Verified::read(file, &options).and_then(|snapshot| snapshot.check_name(last));
+        let uncompressed_bytes = read.as_ref().map_or(0, |snapshot| snapshot.body_bytes);
+        let contents = read.map(|snapshot| {
             let info = snapshot.info.clone();
             let reader = BodyReader::new(path.clone(), &snapshot, options.state_version);
             (info, Box::new(reader) as Box<dyn Read + Send>)
         });
         let contents = contents.map_err(|flaw| flaw.with_path(&path));
-        inspected.push(Inspected { path, contents });
+        inspected.push(Inspected { path, uncompressed_bytes, contents });
     }
     Ok(inspected)
 }

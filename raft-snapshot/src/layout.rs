@@ -4,12 +4,13 @@ use bytes::Bytes;
 use raft_core::fs::File;
 
 use crate::file_error::Flaw;
-use crate::format::{PREAMBLE_BYTES, Preamble, TRAILER_BYTES, Trailer, check};
+use crate::format::{Encoding, PREAMBLE_BYTES, Preamble, TRAILER_BYTES, Trailer, check};
 use crate::page::{self, Pages};
 
 /// The offsets and lengths of a snapshot file's sections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Layout {
+    pub(crate) encoding: Encoding,
     /// The pages. The trailer follows them at the end of the file.
     pub(crate) pages: Pages,
     /// Length of preamble and header together, in bytes, without page checksums.
@@ -25,13 +26,14 @@ impl Layout {
         }
         let mut preamble = [0; PREAMBLE_BYTES];
         page::read(file, &mut preamble, 0)?;
-        let Preamble { page_bytes, header_bytes, last, .. } = Preamble::decode(&preamble, max_state_version)?;
+        let Preamble { encoding, page_bytes, header_bytes, last, .. } =
+            Preamble::decode(&preamble, max_state_version)?;
         let pages = Pages::new(last, page_bytes, length - TRAILER_BYTES as u64)?;
         if pages.content_bytes() < u64::from(header_bytes) {
             let missing = u64::from(header_bytes) - pages.content_bytes();
             return Err(Flaw::Length { found: length, expected: length + missing });
         }
-        Ok(Self { pages, header_bytes })
+        Ok(Self { encoding, pages, header_bytes })
     }
 
     /// Reads the trailer. Returns the decoded trailer and its bytes.
@@ -39,8 +41,10 @@ impl Layout {
         let mut bytes = [0; TRAILER_BYTES];
         page::read(file, &mut bytes, self.pages.end())?;
         let trailer = Trailer::decode(&bytes, &self.pages)?;
-        let body_bytes = self.pages.content_bytes() - u64::from(self.header_bytes);
-        check("body length", self.pages.end(), trailer.body_bytes, body_bytes)?;
+        if self.encoding == Encoding::Plain {
+            let body_bytes = self.pages.content_bytes() - u64::from(self.header_bytes);
+            check("body length", self.pages.end(), trailer.body_bytes, body_bytes)?;
+        }
         Ok((trailer, bytes))
     }
 }

@@ -12,6 +12,8 @@
 #![doc = include_str!("../README.md")]
 
 mod arriving;
+mod body;
+mod compression;
 mod directory;
 mod error;
 mod extent;
@@ -33,6 +35,7 @@ mod sink;
 mod source;
 mod store;
 mod thread;
+mod verify;
 mod worker;
 mod writer;
 
@@ -48,5 +51,5 @@ pub use thread::SnapshotThread;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::arriving::arriving_body;
-    pub use crate::preview::{Verification, load_newest, preview, preview_pages};
+    pub use crate::preview::{Verification, load_newest, newest_entry};
 }

@@ -51,19 +51,9 @@ pub fn load_newest<F: Fs, T>(
     Some((loaded, Verification(verified)))
 }
 
-/// Returns the last entry and the body of the newest snapshot, or `None` if it is missing or cannot be opened. The reader
-/// verifies the file, but may not report corruption until the end. Discard the body unless the store, once open, selects
-/// the same snapshot.
-pub fn preview<F: Fs>(dir: &Path, fs: &F, options: Options) -> Option<(EntryId, Box<dyn Read + Send>)> {
-    let (last, path) = newest(dir, fs)?;
-    let file = Arc::new(fs.open(&path, false).ok()?);
-    let body = BodyReader::from_file(path, file, ReadMode::Buffered, options.state_version);
-    Some((last, Box::new(ReadAhead::new(body))))
-}
-
-/// The same as [`preview`].
-pub fn preview_pages<F: Fs>(dir: &Path, fs: &F, options: Options) -> Option<(EntryId, Box<dyn Read + Send>)> {
-    preview(dir, fs, options)
+/// The last entry of the snapshot that [`load_newest`] reads, according to its file name alone.
+pub fn newest_entry(dir: &Path, fs: &impl Fs) -> Option<EntryId> {
+    newest(dir, fs).map(|(last, _)| last)
 }
 
 fn newest(dir: &Path, fs: &impl Fs) -> Option<(EntryId, PathBuf)> {

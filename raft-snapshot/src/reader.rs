@@ -8,6 +8,7 @@ use std::sync::mpsc::Sender;
 
 use raft_core::fs::File;
 
+use crate::body::Body;
 use crate::extent::Extent;
 use crate::file_error::{FileError, Flaw};
 use crate::scan::{ReadMode, Scan, Verified};
@@ -23,7 +24,7 @@ pub(crate) struct BodyReader<F> {
     /// The expected digest, if the file was verified earlier.
     digest: Option<[u8; 32]>,
     max_state_version: u32,
-    scan: Option<Scan<F>>,
+    body: Option<Body<F>>,
     extent: Extent,
     /// Receives the result of the verification at EOF, for this chunk size.
     on_end: Option<(Sender<Verified<F>>, u32)>,
@@ -42,7 +43,7 @@ impl<F: File> BodyReader<F> {
             mode,
             digest: None,
             max_state_version,
-            scan: None,
+            body: None,
             extent: Extent::default(),
             on_end: None,
         }
@@ -60,19 +61,22 @@ impl<F: File> BodyReader<F> {
     }
 
     fn scan_next(&mut self, extent: &mut Extent) -> Result<(), Flaw> {
-        let scan = match &mut self.scan {
-            Some(scan) => scan,
-            none => none.insert(Scan::begin(Arc::clone(&self.file), self.mode, self.max_state_version)?),
+        let body = match &mut self.body {
+            Some(body) => body,
+            none => {
+                let scan = Scan::begin(Arc::clone(&self.file), self.mode, self.max_state_version)?;
+                none.insert(Body::new(scan)?)
+            }
         };
-        scan.read_next(extent)?;
+        body.read_next(extent)?;
         if extent.is_empty() {
-            let found = scan.digest();
+            let found = body.scan.digest();
             let expected = self.digest.unwrap_or(found);
             if found != expected {
                 return Err(Flaw::Digest { found, expected });
             }
             if let Some((receiver, chunk_bytes)) = self.on_end.take() {
-                drop(receiver.send(scan.verified(chunk_bytes)));
+                drop(receiver.send(body.scan.verified(chunk_bytes)));
             }
         }
         Ok(())

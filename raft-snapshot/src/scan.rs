@@ -1,12 +1,12 @@
-//! Reads a file once, from start to end, verifies all of it, and returns the body.
+//! Reads a file once, from start to end, verifies all of it, and returns the body as it is stored.
 //!
 //! The store uses this scan when it opens, and when it publishes, receives or restores a snapshot. So all
 //! these operations agree on which files are valid.
 
+use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
-use std::{io, mem};
 
 use raft_core::fs::File;
 use raft_core::snapshot::{SnapshotInfo, SnapshotMeta};
@@ -14,9 +14,8 @@ use raft_core::types::EntryId;
 
 use crate::extent::{ALIGNMENT, Extent};
 use crate::file_error::Flaw;
-use crate::format::{TRAILER_BYTES, Trailer, decode_header};
+use crate::format::{Encoding, TRAILER_BYTES, Trailer, decode_header};
 use crate::layout::{Layout, file_bytes};
-use crate::options::Options;
 use crate::page::{self, Pages};
 
 /// How often a long scan logs its progress.
@@ -71,6 +70,19 @@ impl<F: File> Scan<F> {
         };
         scan.meta = scan.read_header()?;
         Ok(scan)
+    }
+
+    pub(crate) const fn encoding(&self) -> Encoding {
+        self.layout.encoding
+    }
+
+    /// The length of the body before compression, according to the trailer.
+    pub(crate) const fn body_bytes(&self) -> u64 {
+        self.trailer.0.body_bytes
+    }
+
+    pub(crate) const fn trailer_offset(&self) -> u64 {
+        self.layout.pages.end()
     }
 
     fn read_header(&mut self) -> Result<SnapshotMeta, Flaw> {
@@ -167,6 +179,7 @@ impl<F: File> Scan<F> {
         };
         Verified {
             info,
+            body_bytes: self.body_bytes(),
             pages,
             file: Arc::clone(&self.file),
             mode: self.mode,
@@ -179,6 +192,8 @@ impl<F: File> Scan<F> {
 #[derive(Debug)]
 pub(crate) struct Verified<F> {
     pub(crate) info: SnapshotInfo,
+    /// The length of the body before compression.
+    pub(crate) body_bytes: u64,
     pub(crate) pages: Pages,
     pub(crate) file: Arc<F>,
     /// How the file was read. Later scans do the same, because a buffered scan has left the file in the page cache.
@@ -187,36 +202,7 @@ pub(crate) struct Verified<F> {
     pub(crate) is_unreadable: AtomicBool,
 }
 
-impl<F: File> Verified<F> {
-    /// Reads and verifies the whole file, and leaves it in the page cache.
-    pub(crate) fn read(file: F, options: &Options) -> Result<Self, Flaw> {
-        Self::read_with(file, ReadMode::Buffered, options, |_, _| Ok(()))
-    }
-
-    /// Reads and verifies the whole file. Calls `after_extent` after each part of the body, with the file and the length
-    /// of that part. If `after_extent` returns an error, the scan ends.
-    pub(crate) fn read_with(
-        file: F,
-        mode: ReadMode,
-        &Options { chunk_bytes, state_version, .. }: &Options,
-        mut after_extent: impl FnMut(&F, usize) -> io::Result<()>,
-    ) -> Result<Self, Flaw> {
-        let file = Arc::new(file);
-        let mut scan = Scan::begin(Arc::clone(&file), mode, state_version)?;
-        let mut extent = Extent::default();
-        loop {
-            scan.read_next(&mut extent)?;
-            if extent.is_empty() {
-                return Ok(scan.verified(chunk_bytes));
-            }
-            after_extent(&file, extent.len()).map_err(|source| Flaw::Read {
-                offset: 0,
-                length: 0,
-                source,
-            })?;
-        }
-    }
-
+impl<F> Verified<F> {
     /// Checks that the snapshot ends at `last`, the entry that its file name states.
     pub(crate) fn check_name(self, last: EntryId) -> Result<Self, Flaw> {
         let meta = &self.info.meta;

@@ -19,6 +19,7 @@ use crate::options::Options;
 use crate::reader::BodyReader;
 use crate::scan::{ReadMode, Verified};
 use crate::source::{EVICT_INTERVAL_BYTES, Sources};
+use crate::verify::Depth;
 
 /// The state of one store. Only the worker publishes snapshots.
 pub(crate) struct Shared<F: Fs> {
@@ -58,14 +59,19 @@ impl<F: Fs> Shared<F> {
 
     /// Reads a new file from the disk, not from the page cache, and verifies all of it. Returns an error soon
     /// after `closing` is set.
-    pub(crate) fn read_back<E>(&self, path: &Path, closing: &AtomicBool) -> Result<Verified<F::File>, E>
+    pub(crate) fn read_back<E>(
+        &self,
+        path: &Path,
+        depth: Depth,
+        closing: &AtomicBool,
+    ) -> Result<Verified<F::File>, E>
     where
         E: From<FsError> + From<FileError>,
     {
         let file = self.directory.open_file(path)?;
         drop_cache(&file, path)?;
         let mut cached = 0;
-        let read = Verified::read_with(file, ReadMode::Direct, &self.options, |file, length| {
+        let read = Verified::read_with(file, ReadMode::Direct, depth, &self.options, |file, length| {
             cached += length as u64;
             if cached >= EVICT_INTERVAL_BYTES {
                 cached = 0;
@@ -86,6 +92,11 @@ impl<F: Fs> Shared<F> {
     /// Implements [`SnapshotStore::latest`](raft_core::storage::SnapshotStore::latest).
     pub(crate) fn latest_info(&self) -> Option<SnapshotInfo> {
         self.latest().map(|snapshot| snapshot.info.clone())
+    }
+
+    /// Implements [`SnapshotStore::uncompressed_bytes`](raft_core::storage::SnapshotStore::uncompressed_bytes).
+    pub(crate) fn uncompressed_bytes(&self) -> u64 {
+        self.latest().map_or(0, |snapshot| snapshot.body_bytes)
     }
 
     /// Implements [`SnapshotStore::source`](raft_core::storage::SnapshotStore::source).

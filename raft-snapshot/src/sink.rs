@@ -28,6 +28,7 @@ use crate::options::{MAX_CHUNK_BYTES, Options};
 use crate::page::Pages;
 use crate::scan::Verified;
 use crate::shared::Shared;
+use crate::verify::Depth;
 use crate::writer::SYNC_INTERVAL_BYTES;
 
 /// The maximum number of chunks in an accepted snapshot. With this limit, the bitmap of a `ChunkSet` needs at
@@ -123,7 +124,8 @@ impl<F: Fs> FileSink<F> {
     /// Syncs the file, reads it back from the disk, and verifies it.
     fn sync_and_verify(&self, file: &F::File, part: &Path) -> io::Result<Verified<F::File>> {
         sync_file(file, part)?;
-        let snapshot: Verified<_> = self.shared.read_back::<io::Error>(part, &AtomicBool::new(false))?;
+        let snapshot: Verified<_> =
+            self.shared.read_back::<io::Error>(part, Depth::Pages, &AtomicBool::new(false))?;
         check_matches_offer(&self.info, &snapshot.info).map_err(|flaw| flaw.with_path(part))?;
         self.shared.directory.sync()?;
         Ok(Verified { info: self.info.clone(), ..snapshot })

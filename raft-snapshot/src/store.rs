@@ -41,7 +41,14 @@ impl<F: Fs> SnapshotFiles<F> {
     ) -> Self {
         let shared = Arc::new(Shared::new(directory, options, latest));
         let closing = Arc::new(AtomicBool::new(false));
-        let worker = Worker { shared: Arc::clone(&shared), events, closing, is_throttled: true, published };
+        let worker = Worker {
+            shared: Arc::clone(&shared),
+            events,
+            closing,
+            is_throttled: true,
+            compressed_from: None,
+            published,
+        };
         Self { shared, worker, jobs: VecDeque::new() }
     }
 
@@ -49,6 +56,15 @@ impl<F: Fs> SnapshotFiles<F> {
     /// example during a restore. File contents and durability are unaffected.
     pub const fn disable_throttling(&mut self) {
         self.worker.is_throttled = false;
+    }
+
+    /// Compresses each new snapshot whose configuration has at least this
+    /// [cluster version](raft_core::configuration::Configuration::cluster_version).
+    ///
+    /// Release 0.1.10 cannot read a compressed file. Choose a version that no member with that release reports, and the
+    /// same one on all members. Members then never send each other a file that they cannot read.
+    pub const fn compress_from(&mut self, cluster_version: u32) {
+        self.worker.compressed_from = Some(cluster_version);
     }
 
     /// When a new snapshot does not fit, aborts all transfers of older snapshots instead of only the stalled ones.
@@ -86,6 +102,10 @@ pub(crate) const fn busy(last: EntryId) -> JobError {
 impl<F: Fs> SnapshotStore for SnapshotFiles<F> {
     fn latest(&self) -> Option<SnapshotInfo> {
         self.shared.latest_info()
+    }
+
+    fn uncompressed_bytes(&self) -> u64 {
+        self.shared.uncompressed_bytes()
     }
 
     fn create(&mut self, meta: SnapshotMeta, view: Box<dyn SnapshotView>) {

@@ -82,6 +82,10 @@ impl<F: Fs> SnapshotStore for SnapshotThread<F> {
         self.shared.latest_info()
     }
 
+    fn uncompressed_bytes(&self) -> u64 {
+        self.shared.uncompressed_bytes()
+    }
+
     fn create(&mut self, meta: SnapshotMeta, view: Box<dyn SnapshotView>) {
         self.queue(Job::Create { meta, view });
     }

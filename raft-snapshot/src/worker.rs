@@ -18,21 +18,23 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use raft_core::fs::Fs;
+use raft_core::fs::{File, Fs};
 use raft_core::snapshot::{SnapshotCheck, SnapshotInfo, SnapshotMeta, SnapshotView};
 use raft_core::storage::{Sink, SnapshotEvent};
 use raft_core::types::EntryId;
 
+use crate::compression::compress;
 use crate::directory::{drop_cache, sync_file};
 use crate::error::{Closing, FsError, JobError};
 use crate::file_error::Flaw;
-use crate::format::encode_header;
+use crate::format::{Encoding, encode_header};
 use crate::inbox::Received;
 use crate::name::Name;
 use crate::options::Options;
 use crate::reader::BodyReader;
 use crate::scan::Verified;
 use crate::shared::Shared;
+use crate::verify::Depth;
 use crate::writer::FileWriter;
 
 const RETAINED_SNAPSHOTS: usize = 2;
@@ -67,6 +69,8 @@ pub(crate) struct Worker<F: Fs> {
     pub(crate) closing: Arc<AtomicBool>,
     /// Whether the writer pauses half of the time, to leave disk bandwidth for the log.
     pub(crate) is_throttled: bool,
+    /// The first cluster version whose snapshots are compressed.
+    pub(crate) compressed_from: Option<u32>,
     /// The published snapshots, oldest first, each identified by its last entry. The older ones may have been removed
     /// already, or may be corrupt, because the store verifies only the newest snapshot at startup.
     pub(crate) published: Vec<EntryId>,
@@ -125,7 +129,7 @@ impl<F: Fs> Worker<F> {
         // Drop the view before the slow verification, because it pins old state machine data in memory.
         drop(view);
         let (expected, check) = written?;
-        let snapshot: Verified<_> = self.shared.read_back::<JobError>(&part, &self.closing)?;
+        let snapshot: Verified<_> = self.shared.read_back::<JobError>(&part, Depth::Body, &self.closing)?;
         let found = snapshot.info.digest;
         if found != expected {
             return Err(Flaw::Digest { found, expected }.with_path(part).into());
@@ -150,18 +154,23 @@ impl<F: Fs> Worker<F> {
     ) -> Result<([u8; 32], Option<SnapshotCheck>), JobError> {
         let Options { page_bytes, state_version, .. } = self.shared.options;
         let file = self.shared.directory.create_new(part)?;
-        let header = encode_header(meta, page_bytes, state_version);
-        let mut writer =
-            FileWriter::new(&file, meta.last, page_bytes, header.len(), &self.closing, self.is_throttled);
+        let encoding = self.encoding_for(meta);
+        let header = encode_header(meta, encoding, page_bytes, state_version);
+        let mut writer = FileWriter::new(&file, meta.last, page_bytes, &self.closing, self.is_throttled);
         writer.view = Some(view);
-        let written = writer.write_all(&header);
-        let written = written
-            .and_then(|()| view.write_unchecked(&mut writer))
-            .and_then(|check| Ok((writer.finish()?, check)));
+        let written = write_content(&mut writer, &header, encoding, view);
         let bytes = writer.offset();
         let written = written.map_err(|source| JobError::View { path: part.to_owned(), bytes, source })?;
         sync_file(&file, part)?;
         Ok(written)
+    }
+
+    /// Invariant (readable): a file is compressed only if its own configuration proves that every member can read it.
+    fn encoding_for(&self, meta: &SnapshotMeta) -> Encoding {
+        match (&meta.configuration, self.compressed_from) {
+            (Some(members), Some(first)) if members.cluster_version() >= first => Encoding::Zstd,
+            _ => Encoding::Plain,
+        }
     }
 
     fn publish(&mut self, info: &SnapshotInfo) -> Result<SnapshotInfo, JobError> {
@@ -243,6 +252,21 @@ impl<F: Fs> Worker<F> {
         }
         Ok(())
     }
+}
+
+/// Writes everything from the header to the trailer. Returns the file's digest and the view's check.
+fn write_content(
+    writer: &mut FileWriter<'_, impl File>,
+    header: &[u8],
+    encoding: Encoding,
+    view: &dyn SnapshotView,
+) -> io::Result<([u8; 32], Option<SnapshotCheck>)> {
+    writer.write_all(header)?;
+    let (check, body_bytes) = match encoding {
+        Encoding::Plain => (view.write_unchecked(writer)?, writer.content_bytes() - header.len() as u64),
+        Encoding::Zstd => compress(&mut *writer, |out| view.write_unchecked(out))?,
+    };
+    Ok((writer.finish(body_bytes)?, check))
 }
 
 /// A reader that fails once the store is closing, to abort a long-running snapshot check.

@@ -1,6 +1,6 @@
 //! Writes one file from start to end, page by page, and computes its digest.
 //!
-//! Invariant (canonical): the bytes of the file depend only on the header and on the bytes that the state
+//! Invariant (canonical): the bytes of the file depend only on the header, the version of zstd, and the bytes that the state
 //! machine's view writes. They do not depend on a clock, node, cluster or random number, or on how the view
 //! splits its writes.
 //!
@@ -44,7 +44,6 @@ pub(crate) struct FileWriter<'a, F> {
     offset: u64,
     /// Offset and time at which writing started or resumed after the last fsync.
     interval_start: (u64, Instant),
-    header_bytes: u64,
     hasher: blake3::Hasher,
     /// Set when a write fails. All later writes then fail too, so the snapshot fails even if the view ignores the
     /// error.
@@ -56,13 +55,11 @@ pub(crate) struct FileWriter<'a, F> {
 struct IgnoredWriteError;
 
 impl<'a, F: File> FileWriter<'a, F> {
-    /// Starts the file of the snapshot that ends at entry `last`. The caller passes both header and body to
-    /// [`Write`]. The first `header_bytes` are the header.
+    /// Starts the file of the snapshot that ends at entry `last`.
     pub(crate) fn new(
         file: &'a F,
         last: EntryId,
         page_bytes: u32,
-        header_bytes: usize,
         closing: &'a AtomicBool,
         is_throttled: bool,
     ) -> Self {
@@ -78,7 +75,6 @@ impl<'a, F: File> FileWriter<'a, F> {
             pages: 0,
             offset: 0,
             interval_start: (0, Instant::now()),
-            header_bytes: header_bytes as u64,
             hasher: blake3::Hasher::new(),
             failed: false,
         }
@@ -89,18 +85,18 @@ impl<'a, F: File> FileWriter<'a, F> {
         self.offset + self.page.len() as u64
     }
 
+    /// The bytes written so far, without page checksums.
+    pub(crate) const fn content_bytes(&self) -> u64 {
+        self.offset() - self.pages * page::CHECKSUM_BYTES as u64
+    }
+
     /// Writes the trailer and returns the digest of the file. Does not sync the file.
-    pub(crate) fn finish(&mut self) -> io::Result<[u8; 32]> {
+    pub(crate) fn finish(&mut self, body_bytes: u64) -> io::Result<[u8; 32]> {
         self.check_writable()?;
         if !self.page.is_empty() {
             self.write_page()?;
         }
-        let content_bytes = self.offset - self.pages * page::CHECKSUM_BYTES as u64;
-        let trailer = Trailer {
-            body_bytes: content_bytes - self.header_bytes,
-            pages: self.pages,
-            digest: self.hasher.finalize().into(),
-        };
+        let trailer = Trailer { body_bytes, pages: self.pages, digest: self.hasher.finalize().into() };
         let trailer = trailer.encode();
         self.file.write_all_at(&trailer, self.offset)?;
         Ok(self.hasher.update(&trailer).finalize().into())

@@ -507,7 +507,7 @@ mod tests {
 
     #[test]
     fn a_superseded_frozen_view_is_not_reused_for_a_later_snapshot() {
-        let schedule = Schedule::new(SnapshotPolicy::default(), 0, LogIndex::ZERO);
+        let schedule = Schedule::new(SnapshotPolicy::default(), Default::default(), LogIndex::ZERO);
         let mut applier = Applier::new(Count(0), EntryId::ZERO, None, schedule);
         applier.freezes_in_background = true;
         let make_meta = |last| SnapshotMeta { last, ..SnapshotMeta::NONE };

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::proposals::Decision;
+use super::schedule::SnapshotSize;
 use super::unreadable::ReadErrorFlag;
 use super::{Applied, Driver, MAX_WAITING_READS, Outcome, SnapshotGuard, StateJobDone};
 use crate::block::Block;
@@ -104,8 +105,9 @@ where
             self.newest_snapshots = [info.meta.last.index, newest];
         }
         self.snapshot_unreadable = ReadErrorFlag::default();
-        self.applier.schedule.on_published(info.length);
-        self.raft.set_snapshot_bytes(info.length);
+        let size = SnapshotSize { file: info.length, uncompressed: self.snapshots.uncompressed_bytes() };
+        self.applier.schedule.on_published(size);
+        self.raft.set_snapshot_bytes(size.log_equivalent());
     }
 
     fn restore(&mut self, at: EntryId) {

@@ -17,11 +17,28 @@ const OUTDATED_DIVISOR: u64 = 16;
 /// Kubernetes store frees less, about a sixth.
 const SHRINK_DIVISOR: u64 = 5;
 
+/// Writing or loading a snapshot takes CPU time for each byte of the state, however well it compresses. So a snapshot
+/// never counts as less than its uncompressed size divided by this.
+const MAX_COMPRESSION_CREDIT: u64 = 4;
+
+/// The size of a snapshot in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct SnapshotSize {
+    pub(super) file: u64,
+    pub(super) uncompressed: u64,
+}
+
+impl SnapshotSize {
+    /// How many bytes of log entries cost about as much to write, send or load as this snapshot.
+    pub(super) fn log_equivalent(self) -> u64 {
+        self.file.max(self.uncompressed / MAX_COMPRESSION_CREDIT)
+    }
+}
+
 /// Tracks log growth since the last snapshot, and any pending snapshot write.
 pub(super) struct Schedule {
     policy: SnapshotPolicy,
-    /// The size of the newest snapshot in bytes.
-    snapshot_bytes: u64,
+    newest: SnapshotSize,
     /// The bytes of the entries applied since the last snapshot was taken.
     applied_bytes: u64,
     /// The size of the entries that are in a pending or failed snapshot, but not yet in a published one.
@@ -47,11 +64,11 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    /// `snapshot_bytes` is the size of the newest snapshot, and `last_recovered` is the last log index.
-    pub(super) const fn new(policy: SnapshotPolicy, snapshot_bytes: u64, last_recovered: LogIndex) -> Self {
+    /// `last_recovered` is the last log index.
+    pub(super) const fn new(policy: SnapshotPolicy, newest: SnapshotSize, last_recovered: LogIndex) -> Self {
         Self {
             policy,
-            snapshot_bytes,
+            newest,
             applied_bytes: 0,
             unsaved_bytes: 0,
             saving_bytes: 0,
@@ -107,10 +124,12 @@ impl Schedule {
         self.saving_bytes = self.unsaved_bytes;
     }
 
-    pub(super) const fn on_published(&mut self, bytes: u64) {
+    pub(super) const fn on_published(&mut self, size: SnapshotSize) {
         self.unsaved_bytes -= self.saving_bytes;
         self.peak_since_published = self.peak_since_frozen;
-        (self.snapshot_bytes, self.saving_bytes, self.failures) = (bytes, 0, 0);
+        self.newest = size;
+        self.saving_bytes = 0;
+        self.failures = 0;
     }
 
     /// Records that the store has stopped writing this node's snapshot through `last`.
@@ -139,7 +158,7 @@ impl Schedule {
         let negligible = self.policy.every_bytes as u64 / OUTDATED_DIVISOR;
         // Writing a snapshot takes about as long as sending as many bytes of entries. The added half keeps a large store
         // from requesting a second snapshot while it writes the regular one.
-        let break_even = self.snapshot_bytes + self.snapshot_bytes / 2;
+        let break_even = self.newest.log_equivalent() * 3 / 2;
         let has_long_log = self.unsaved_bytes + self.applied_bytes > break_even.max(negligible);
         // The peer would pass through the peak, which may not fit in its memory or on its disk.
         let shrinkage = self.peak_since_published.saturating_sub(self.state_bytes);
@@ -162,7 +181,7 @@ impl Schedule {
 
     /// The log growth, in bytes, that triggers the next snapshot.
     fn limit(&self) -> u64 {
-        (self.policy.every_bytes as u64).max(self.snapshot_bytes)
+        (self.policy.every_bytes as u64).max(self.newest.log_equivalent())
     }
 
     fn reaches_limit(&self, applied: LogIndex, more_bytes: u64) -> bool {
@@ -178,14 +197,14 @@ impl Schedule {
         self.failures
     }
 
-    pub(super) const fn snapshot_bytes(&self) -> u64 {
-        self.snapshot_bytes
+    pub(super) const fn newest(&self) -> SnapshotSize {
+        self.newest
     }
 
     /// The expected size of the next snapshot: the size of the newest snapshot, plus the bytes of all entries
     /// that were applied after it.
     pub(super) const fn next_snapshot_bytes(&self) -> u64 {
-        self.snapshot_bytes + self.unsaved_bytes + self.applied_bytes
+        self.newest.file + self.unsaved_bytes + self.applied_bytes
     }
 }
 
@@ -195,13 +214,30 @@ mod tests {
 
     /// Returns the schedule of a node that has recovered 20 small entries, which occupy `bytes` on the disk.
     fn recovered(bytes: u64) -> Schedule {
-        let mut schedule = Schedule::new(SnapshotPolicy { every_bytes: 100, alignment: 4 }, 0, LogIndex(20));
+        let mut schedule = Schedule::new(
+            SnapshotPolicy { every_bytes: 100, alignment: 4 },
+            SnapshotSize::default(),
+            LogIndex(20),
+        );
         schedule.on_log_written(bytes, LogIndex(20));
         schedule
     }
 
     fn first_due(schedule: &Schedule) -> Option<u64> {
         (1..100).find(|index| schedule.is_due(LogIndex(*index)))
+    }
+
+    #[test]
+    fn compression_shortens_the_log_to_no_less_than_a_quarter_of_the_state() {
+        for (file, limit) in [(8000, 8000), (3000, 3000), (2000, 2000), (10, 2000)] {
+            let mut schedule = recovered(0);
+            schedule.on_published(SnapshotSize { file, uncompressed: 8000 });
+            schedule.on_applied(limit - 1);
+            assert_eq!(first_due(&schedule), None, "{file}");
+            assert!(!schedule.is_outdated(), "{file}");
+            schedule.on_applied(1);
+            assert_eq!(first_due(&schedule), Some(4), "{file}");
+        }
     }
 
     #[test]

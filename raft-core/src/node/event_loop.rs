@@ -323,6 +323,7 @@ where
                     raft: self.driver.raft().status(),
                     applied: self.driver.applied(),
                     snapshot_bytes: self.driver.snapshot_bytes(),
+                    uncompressed_snapshot_bytes: self.driver.uncompressed_snapshot_bytes(),
                     next_snapshot_bytes: self.driver.next_snapshot_bytes(),
                     failed_snapshots,
                     snapshot_failure: self.snapshot_failure.clone().filter(|_| failed_snapshots > 0),

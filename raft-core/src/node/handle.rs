@@ -130,6 +130,8 @@ pub struct NodeStatus {
     pub applied: EntryId,
     /// The size of the newest snapshot in bytes, or 0 if there is none.
     pub snapshot_bytes: u64,
+    /// The size of the state in that snapshot before compression.
+    pub uncompressed_snapshot_bytes: u64,
     /// The expected size of the next snapshot in bytes.
     pub next_snapshot_bytes: u64,
     /// The number of failed attempts to write a snapshot since the newest one was published.

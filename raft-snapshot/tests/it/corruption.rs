@@ -10,8 +10,16 @@ use crate::support::*;
 
 /// A disk with snapshots at the log indexes 10 and 20, and the path of snapshot 20.
 fn two_snapshots() -> (SimFs, String) {
+    two_snapshots_by(Store::open)
+}
+
+fn two_compressed_snapshots() -> (SimFs, String) {
+    two_snapshots_by(|fs| Store::open(fs).compressing())
+}
+
+fn two_snapshots_by(open: fn(&SimFs) -> Store<SimFs>) -> (SimFs, String) {
     let fs = disk();
-    let mut store = Store::open(&fs);
+    let mut store = open(&fs);
     store.create(10);
     store.create(20);
     (fs, format!("{DIR}/{}", file_name(20)))
@@ -51,35 +59,34 @@ fn assert_detected(fs: &SimFs, path: &str, corrupt: Vec<u8>, what: &str) {
 
 #[test]
 fn every_flipped_bit_is_detected() {
-    let (fs, path) = two_snapshots();
-    let intact = fs.contents(&path).unwrap();
-    assert!(intact.len() / SMALL.page_bytes as usize >= 4, "several pages");
-    for bit in 0..intact.len() * 8 {
-        let mut corrupt = intact.clone();
-        corrupt[bit / 8] ^= 1 << (bit % 8);
-        assert_detected(&fs, &path, corrupt, &format!("bit {bit}"));
+    for (fs, path) in [two_snapshots(), two_compressed_snapshots()] {
+        let intact = fs.contents(&path).unwrap();
+        assert!(intact.len() / SMALL.page_bytes as usize >= 4, "several pages");
+        for bit in 0..intact.len() * 8 {
+            let mut corrupt = intact.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert_detected(&fs, &path, corrupt, &format!("bit {bit}"));
+        }
     }
 }
 
 #[test]
-fn a_preview_never_returns_a_corrupt_page() {
-    let (fs, path) = two_snapshots();
-    let intact = fs.contents(&path).unwrap();
-    for preview in
-        [raft_snapshot::internal::preview::<SimFs>, raft_snapshot::internal::preview_pages::<SimFs>]
-    {
+fn a_load_never_sees_a_corrupt_page() {
+    for (fs, path) in [two_snapshots(), two_compressed_snapshots()] {
+        let intact = fs.contents(&path).unwrap();
         let read = |contents: Vec<u8>| {
             fs.set_contents(&path, contents).unwrap();
-            let (_, mut reader) = preview(DIR.as_ref(), &fs, SMALL)?;
             let mut body = Vec::new();
-            reader.read_to_end(&mut body).ok()?;
-            Some(body)
+            raft_snapshot::internal::load_newest(DIR.as_ref(), &fs, SMALL, |reader| {
+                reader.read_to_end(&mut body).ok()
+            });
+            body
         };
-        assert_eq!(read(intact.clone()), Some(state_at(20)));
+        assert_eq!(read(intact.clone()), state_at(20));
         for offset in 0..intact.len() {
             let mut corrupt = intact.clone();
             corrupt[offset] ^= 1;
-            assert!(read(corrupt).is_none_or(|body| body == state_at(20)), "offset {offset}");
+            assert!(state_at(20).starts_with(&read(corrupt)), "offset {offset}");
         }
     }
 }
@@ -159,15 +166,16 @@ fn zeroed_missing_repeated_and_swapped_ranges_are_detected() {
 
 #[test]
 fn an_error_of_the_reader_names_file_offset_and_both_checksums() {
-    let (fs, path) = two_snapshots();
-    let store = Store::open(&fs);
-    fs.flip_bit(&path, 300 * 8).unwrap();
-    let error = store.read().unwrap_err().to_string();
-    let start = format!("{path}: offset 256: checksum of page 2 is 0x");
-    assert!(
-        error.starts_with(&start) && error.contains("(expected 0x") && error.ends_with("check the disk"),
-        "{error}"
-    );
+    for (fs, path) in [two_snapshots(), two_compressed_snapshots()] {
+        let store = Store::open(&fs);
+        fs.flip_bit(&path, 300 * 8).unwrap();
+        let error = store.read().unwrap_err().to_string();
+        let start = format!("{path}: offset 256: checksum of page 2 is 0x");
+        assert!(
+            error.starts_with(&start) && error.contains("(expected 0x") && error.ends_with("check the disk"),
+            "{error}"
+        );
+    }
 }
 
 #[test]

@@ -49,8 +49,9 @@ struct Scenario {
     run: fn(&SimFs) -> Reported,
 }
 
-const SCENARIOS: [Scenario; 3] = [
+const SCENARIOS: [Scenario; 4] = [
     Scenario { name: "ordinary", prepare: |_| {}, run: create_receive_and_publish },
+    Scenario { name: "starting to compress", prepare: |_| {}, run: create_plain_then_compressed },
     Scenario { name: "with copied files", prepare: |_| {}, run: copy_files_then_create },
     Scenario { name: "after damage", prepare: corrupt_newest, run: create_after_corruption },
 ];
@@ -68,6 +69,17 @@ fn create_receive_and_publish(fs: &SimFs) -> Reported {
     }
     reported.record(&store.publish(&info));
     reported.record(&store.try_create(40));
+    reported
+}
+
+fn create_plain_then_compressed(fs: &SimFs) -> Reported {
+    let mut reported = Reported::default();
+    let Ok(mut store) = Store::try_open(DIR, fs.clone(), SMALL) else { return reported };
+    reported.record(&store.try_create(10));
+    let mut store = store.compressing();
+    for index in [20, 30] {
+        reported.record(&store.try_create(index));
+    }
     reported
 }
 

@@ -1,5 +1,5 @@
-//! Golden files: the store must read the files of every format version, and must reproduce the current
-//! version's file byte for byte.
+//! Golden files: the store must read the files of every format version, and must reproduce version 1's file
+//! byte for byte. The bytes of version 2 may change with zstd.
 //!
 //! A golden file never changes. A new format version adds a file.
 
@@ -9,6 +9,7 @@ use raft_core::storage::SnapshotStore;
 use crate::support::*;
 
 const VERSION_1: &[u8] = include_bytes!("golden/version_1.snap");
+const VERSION_2: &[u8] = include_bytes!("golden/version_2.snap");
 
 /// A fixed state, so that changes of the test helpers do not affect the expected bytes.
 fn state() -> Vec<u8> {
@@ -26,17 +27,20 @@ fn version_1_is_written_with_the_same_bytes() {
 }
 
 #[test]
-fn version_1_is_read() {
-    let fs = disk();
-    fs.create_dir_all(DIR.as_ref()).unwrap();
-    let path = format!("{DIR}/{}", file_name(10));
-    fs.create_new(path.as_ref()).unwrap();
-    fs.set_contents(path, VERSION_1.to_vec()).unwrap();
-    let store = Store::open(&fs);
-    let info = store.files.latest().unwrap();
-    assert_eq!((info.meta, info.length), (meta_at(10), VERSION_1.len() as u64));
-    assert_eq!(info.digest, *blake3::hash(VERSION_1).as_bytes());
-    assert_eq!(store.read().unwrap(), state());
+fn every_version_is_read() {
+    for (file, state) in [(VERSION_1, state()), (VERSION_2, state().repeat(5000))] {
+        let fs = disk();
+        fs.create_dir_all(DIR.as_ref()).unwrap();
+        let path = format!("{DIR}/{}", file_name(10));
+        fs.create_new(path.as_ref()).unwrap();
+        fs.set_contents(path, file.to_vec()).unwrap();
+        let store = Store::open(&fs);
+        let info = store.files.latest().unwrap();
+        assert_eq!((info.meta, info.length), (meta_at(10), file.len() as u64));
+        assert_eq!(info.digest, *blake3::hash(file).as_bytes());
+        assert_eq!(store.files.uncompressed_bytes(), state.len() as u64);
+        assert!(store.read().unwrap() == state);
+    }
 }
 
 #[test]

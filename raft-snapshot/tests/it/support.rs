@@ -96,6 +96,12 @@ impl<F: Fs> Store<F> {
         Self::try_open(dir, fs, SMALL).unwrap()
     }
 
+    /// Compresses the snapshots of [`meta_at`] from now on.
+    pub(crate) fn compressing(mut self) -> Self {
+        self.files.compress_from(1);
+        self
+    }
+
     /// Does all queued jobs. Returns the events since the last call.
     pub(crate) fn run(&mut self) -> Vec<SnapshotEvent> {
         while self.files.step() {}

@@ -340,6 +340,10 @@ impl SnapshotStore for NodeSnapshots {
         self.with_store(|store| store.latest())
     }
 
+    fn uncompressed_bytes(&self) -> u64 {
+        self.with_store(|store| store.uncompressed_bytes())
+    }
+
     fn create(&mut self, meta: SnapshotMeta, view: Box<dyn SnapshotView>) {
         self.queue.create(meta, view);
     }
