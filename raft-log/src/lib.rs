@@ -64,4 +64,5 @@ pub mod internal {
     pub use crate::free_space::FreeSpace;
     pub use crate::inspect::salvage::{Salvage, salvage};
     pub use crate::map::release_free_memory;
+    pub use crate::open::{Checked, check};
 }

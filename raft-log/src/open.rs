@@ -10,9 +10,10 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use raft_core::configuration::Configuration;
 use raft_core::fs::{Fs, is_full};
 use raft_core::storage::{LogEvent, Recovered, Sink, VoteFloor};
-use raft_core::{EntryId, HardState, NodeId, Options};
+use raft_core::{EntryId, HardState, LogIndex, NodeId, Options};
 
 use crate::aligned::AlignedBuffer;
 use crate::background::Background;
@@ -110,7 +111,7 @@ pub fn open<F: Fs>(
     floor: EntryId,
     sink: Sink<LogEvent>,
 ) -> Result<(SegmentedLog<F>, Opened), OpenError> {
-    open_log(dir, fs, options, floor, None, sink)
+    check(dir, fs, options, floor, None)?.open(sink)
 }
 
 /// Like [`open`], but skips the oldest segments, which a node with the options `raft` does not need. It reads the entries
@@ -131,18 +132,32 @@ pub fn open_recent<F: Fs>(
     raft: &Options,
     sink: Sink<LogEvent>,
 ) -> Result<(SegmentedLog<F>, Opened), OpenError> {
-    open_log(dir, fs, options, floor, (options.verify == Verify::Tail).then_some(raft), sink)
+    check(dir, fs, options, floor, Some(raft))?.open(sink)
 }
 
-/// Reads every segment if `raft` is `None`.
-fn open_log<F: Fs>(
+/// A log that has passed all checks. It is locked, and stays unchanged until it is opened.
+pub struct Checked<F: Fs> {
+    changes: Changes<F>,
+    metadata: Metadata<F>,
+    recovery: Recovery<F>,
+    configurations: Vec<(LogIndex, Configuration)>,
+    damaged: Vec<LogIndex>,
+    floor: EntryId,
+}
+
+/// The part of [`open_recent`] that only reads, or that of [`open`] if `raft` is `None`. The snapshot at `floor` need not
+/// be verified until [`Checked::open`].
+///
+/// # Errors
+/// The errors of [`open`].
+pub fn check<F: Fs>(
     dir: &Path,
     fs: F,
     options: &LogOptions,
     floor: EntryId,
     raft: Option<&Options>,
-    sink: Sink<LogEvent>,
-) -> Result<(SegmentedLog<F>, Opened), OpenError> {
+) -> Result<Checked<F>, OpenError> {
+    let raft = raft.filter(|_| options.verify == Verify::Tail);
     let directory = Directory::new(fs, dir);
     // Check that the directory has a log before the lock file is created, so that a directory without a log stays
     // unchanged.
@@ -167,24 +182,34 @@ fn open_log<F: Fs>(
         Some(_) => (Vec::new(), Vec::new()),
         None => (recovery.configurations()?, recovery.corrupt.iter().copied().collect()),
     };
-
-    // All checks have passed. From here on, this function may modify the files.
     let temp_files = listing.temp_files;
-    let changes = Changes { directory, lock, options, repairs, temp_files, reset_to, sink: sink.clone() };
-    let (writer, report) = changes.apply(metadata, recovery)?;
-    let recovered = Recovered {
-        hard_state: writer.metadata.hard_state(),
-        base: writer.span.base(),
-        last: writer.span.last(),
-        runs: writer.span.runs().to_vec(),
-        configurations,
-        damaged,
-        // Recovery succeeds only if it knows the index and term of every entry, even a corrupt one. So the node can
-        // compare a candidate's log with its own last entry, as usual.
-        floor: VoteFloor::LastEntry,
-    };
-    writer.stats.bytes_recovered.add(writer.durable.bytes_from(floor.index.next()));
-    Ok((SegmentedLog::new(writer, sink), Opened { node_id, recovered, report }))
+    let changes = Changes { directory, lock, options: *options, repairs, temp_files, reset_to };
+    Ok(Checked { changes, metadata, recovery, configurations, damaged, floor })
+}
+
+impl<F: Fs> Checked<F> {
+    /// Repairs the files, and opens the log.
+    ///
+    /// # Errors
+    /// The disk is full or has failed.
+    pub fn open(self, sink: Sink<LogEvent>) -> Result<(SegmentedLog<F>, Opened), OpenError> {
+        let Self { changes, metadata, recovery, configurations, damaged, floor } = self;
+        let node_id = metadata.node_id();
+        let (writer, report) = changes.apply(metadata, recovery, sink.clone())?;
+        let recovered = Recovered {
+            hard_state: writer.metadata.hard_state(),
+            base: writer.span.base(),
+            last: writer.span.last(),
+            runs: writer.span.runs().to_vec(),
+            configurations,
+            damaged,
+            // Recovery succeeds only if it knows the index and term of every entry, even a corrupt one. So the node can
+            // compare a candidate's log with its own last entry, as usual.
+            floor: VoteFloor::LastEntry,
+        };
+        writer.stats.bytes_recovered.add(writer.durable.bytes_from(floor.index.next()));
+        Ok((SegmentedLog::new(writer, sink), Opened { node_id, recovered, report }))
+    }
 }
 
 /// Fails if there are segments without metadata, which means that this node has lost its term and vote. A
@@ -223,21 +248,21 @@ fn check_consistency<F: Fs>(
 }
 
 /// The changes that `open` makes to the files after all checks have passed.
-struct Changes<'a, F: Fs> {
+struct Changes<F: Fs> {
     directory: Directory<F>,
     lock: Arc<F::Lock>,
-    options: &'a LogOptions,
+    options: LogOptions,
     repairs: Repairs,
     temp_files: Vec<PathBuf>,
     reset_to: Option<EntryId>,
-    sink: Sink<LogEvent>,
 }
 
-impl<F: Fs> Changes<'_, F> {
+impl<F: Fs> Changes<F> {
     fn apply(
         self,
         metadata: Metadata<F>,
         mut recovery: Recovery<F>,
+        sink: Sink<LogEvent>,
     ) -> Result<(Writer<F>, RecoveryReport), OpenError> {
         let mut report = std::mem::take(&mut recovery.report);
         report.metadata_repaired = metadata.repair(&self.repairs)?;
@@ -254,7 +279,7 @@ impl<F: Fs> Changes<'_, F> {
         }
         let torn_headers = std::mem::take(&mut recovery.torn_headers);
         let segment = recovery.segments[recovery.segments.len() - 1].clone();
-        let mut writer = self.build_writer(metadata, recovery);
+        let mut writer = self.build_writer(metadata, recovery, sink);
         if let Some(base) = self.reset_to {
             writer.reset(base);
         } else if !torn_headers.is_empty() || !writer.tail.is_marked() {
@@ -283,7 +308,7 @@ impl<F: Fs> Changes<'_, F> {
         self.temp_files.iter().try_for_each(|path| self.directory.remove(path))
     }
 
-    fn build_writer(&self, metadata: Metadata<F>, recovery: Recovery<F>) -> Writer<F> {
+    fn build_writer(&self, metadata: Metadata<F>, recovery: Recovery<F>, sink: Sink<LogEvent>) -> Writer<F> {
         let link = recovery.link.expect("a log without a batch has its first segment");
         let segment = recovery.segments[recovery.segments.len() - 1].clone();
         let marked = recovery.last_header.is_none_or(|newest| newest.marks_all_durable());
@@ -298,11 +323,11 @@ impl<F: Fs> Changes<'_, F> {
             node_id,
             self.options.normal_segment_length(),
             stats.clone(),
-            self.sink.clone(),
+            sink,
             self.lock.clone(),
         );
         Writer {
-            tail: Tail::new(background, *self.options, durable.clone(), stats.clone(), end),
+            tail: Tail::new(background, self.options, durable.clone(), stats.clone(), end),
             durable,
             stats,
             metadata,

@@ -21,6 +21,7 @@
 
 mod error;
 pub mod format;
+mod head_start;
 mod identity;
 pub mod populate;
 mod recoveries;
@@ -47,9 +48,9 @@ use raft_core::node::Sinks;
 use raft_core::snapshot::{SnapshotMeta, SnapshotView};
 use raft_core::storage::{LogEvent, LogStore, Recovered, SnapshotEvent, SnapshotStore, StoreError, Write};
 use raft_core::types::{ClusterId, EntryId, NodeId};
+use raft_log::internal::Checked;
 use raft_log::{LogOptions, RecoveryReport, SegmentedLog};
 use raft_snapshot::SnapshotFiles;
-use raft_snapshot::internal::Verification;
 use rand::TryRng;
 use rand::rngs::SysRng;
 use rustix::io::Errno;
@@ -58,6 +59,7 @@ use tokio::task::spawn_blocking;
 pub use error::DataDirError;
 pub use error::is_data_loss;
 pub use format::{FORMAT, recorded_formats};
+pub use head_start::HeadStart;
 pub use recoveries::{FlagMarker, superseded_file};
 pub use side_files::SideFiles;
 pub use small_files::{SmallFile, Transition};
@@ -226,7 +228,7 @@ impl<F: Fs> DataDirectory<F> {
 
     /// Opens the contents of the directory, and reads the whole log. A new directory gets a node id and an empty log.
     pub fn open(&self, options: &LogOptions, sinks: &Sinks, peers: Peers) -> Result<Opened<F>, DataDirError> {
-        self.open_with(options, sinks, peers, None, None)
+        self.open_with(options, sinks, peers, None, HeadStart::default())
     }
 
     /// Like [`open`](Self::open), but on a blocking thread, and reads only what a node with the options `raft` needs.
@@ -236,13 +238,13 @@ impl<F: Fs> DataDirectory<F> {
         raft: &raft_core::Options,
         sinks: &Sinks,
         peers: Peers,
-        verification: Option<Verification<F>>,
+        head_start: HeadStart<F>,
     ) -> Result<Opened<F>, DataDirError> {
         let options = *options;
         let raft = raft.clone();
         let sinks = sinks.clone();
         self.run_blocking(move |directory| {
-            directory.open_with(&options, &sinks, peers, Some(&raft), verification)
+            directory.open_with(&options, &sinks, peers, Some(&raft), head_start)
         })
         .await
     }
@@ -253,8 +255,9 @@ impl<F: Fs> DataDirectory<F> {
         sinks: &Sinks,
         peers: Peers,
         raft: Option<&raft_core::Options>,
-        verification: Option<Verification<F>>,
+        head_start: HeadStart<F>,
     ) -> Result<Opened<F>, DataDirError> {
+        let HeadStart { verification, log: mut early_check } = head_start;
         let snapshot_dir = self.path.join(SNAPSHOTS);
         let snapshot_options = raft_snapshot::Options::default();
         let scan =
@@ -262,11 +265,9 @@ impl<F: Fs> DataDirectory<F> {
         let newest = scan.latest().map_or(SnapshotMeta::NONE, |info| info.meta.clone());
         let log_path = self.path.join(LOG);
         let options = &self.fit_to_disk(options);
-        let open = |floor| match raft {
-            Some(raft) => {
-                raft_log::open_recent(&log_path, self.fs.clone(), options, floor, raft, sinks.log.clone())
-            }
-            None => raft_log::open(&log_path, self.fs.clone(), options, floor, sinks.log.clone()),
+        let mut open = |floor| {
+            let early = early_check.take().and_then(|early| early.result_for(floor));
+            early.unwrap_or_else(|| self.check_log(options, floor, raft))?.open(sinks.log.clone())
         };
         let opened = match open(newest.last) {
             Err(raft_log::OpenError::NotInitialised { .. }) => {
@@ -291,11 +292,21 @@ impl<F: Fs> DataDirectory<F> {
             }
         };
         let lost_through = recovered.starts_after(newest.last).then_some(recovered.base);
-        let (snapshots, snapshot_report) = scan.repair(sinks.snapshots.clone());
+        let (mut snapshots, snapshot_report) = scan.repair(sinks.snapshots.clone());
+        snapshots.compress_from(format::COMPRESSED_SNAPSHOTS_VERSION);
         let fs = self.fs.clone();
         log.reserve().count_reusable(move || raft_snapshot::reusable_bytes(&snapshot_dir, &fs));
         let findings = Findings { log: report, snapshots: snapshot_report, lost_through };
         Ok(Opened { node_id, recovered, findings, newest_snapshot: newest, log, snapshots })
+    }
+
+    fn check_log(
+        &self,
+        options: &LogOptions,
+        floor: EntryId,
+        raft: Option<&raft_core::Options>,
+    ) -> Result<Checked<F>, raft_log::OpenError> {
+        raft_log::internal::check(&self.path.join(LOG), self.fs.clone(), options, floor, raft)
     }
 
     fn fit_to_disk(&self, options: &LogOptions) -> LogOptions {
@@ -349,9 +360,9 @@ impl<F: Fs> Opened<F> {
         self.findings.snapshots.latest.as_ref().map_or(0, |info| info.length)
     }
 
-    /// The size of the newest snapshot and of the log after it.
+    /// The uncompressed size of the newest snapshot and of the log after it.
     pub fn replay_bytes(&self) -> u64 {
-        self.snapshot_bytes() + self.log.stats().bytes_recovered.get()
+        self.snapshots.uncompressed_bytes() + self.log.stats().bytes_recovered.get()
     }
 
     /// Performs one write to the log on this thread, and closes the log and the snapshots. If the write

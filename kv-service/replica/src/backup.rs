@@ -15,8 +15,8 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::EntryId;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use super::versions::{self, FIRST_CLUSTER_VERSION, VERSIONED_CLUSTER_VERSION};
 use super::{ExtraOptions, Options, Replica, join_blocking, recovery, schemas, terms};
+use super::{cluster_version, versions};
 use file::Head;
 
 /// Describes a backup.
@@ -157,7 +157,10 @@ pub async fn restore_backup(
     join(spawn_blocking(move || {
         let (Head { last, version, shapes }, state) =
             file::read(&path).map_err(|source| BackupError::File { path, source })?;
-        let newest_version = if version > 1 { VERSIONED_CLUSTER_VERSION } else { FIRST_CLUSTER_VERSION };
+        let (newest_version, note) = match version {
+            2.. => (cluster_version::VERSIONED, versions::note(version)),
+            _ => (cluster_version::FIRST, Vec::new()),
+        };
         let member = |id| Member {
             id,
             role: MemberRole::Voter,
@@ -170,14 +173,7 @@ pub async fn restore_backup(
         populate(&dir, |directory, staging| {
             directory.set_marker(FlagMarker::RestorePending, true).map_err(PopulateError::from)?;
             schemas::record_restored(&directory.side_files(), shapes);
-            write_single_node_cluster(
-                staging,
-                &log,
-                |id| (member(id), versions::note(version)),
-                last,
-                term,
-                Box::new(state),
-            )
+            write_single_node_cluster(staging, &log, |id| (member(id), note), last, term, Box::new(state))
         })?;
         Ok(Backup { last, version })
     }))

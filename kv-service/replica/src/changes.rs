@@ -38,10 +38,10 @@ impl<M: StateMachine> MembershipChanger<M> {
             return None;
         }
         let notes = |members: &Configuration| {
-            versions::notes(
-                versions::application_version(members).unwrap_or(1),
-                change.add.iter().map(|new| new.id),
-            )
+            let added = change.add.iter().map(|new| new.id);
+            versions::noted_version(members)
+                .map(|version| versions::notes(version, added))
+                .unwrap_or_default()
         };
         let plan = |members: &Configuration| {
             Ok::<_, !>((change.remaining_steps(members, target_role), notes(members)))

@@ -44,6 +44,7 @@ mod application;
 mod backup;
 mod builder;
 mod changes;
+mod cluster_version;
 mod commands;
 mod comparison;
 mod deadline;

@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::protocol::{Change, NewMember, Request};
 use super::versions::Advertised;
-use super::{Address, Replica, deadline, versions};
+use super::{Address, Replica, cluster_version, deadline};
 
 /// Why a membership change did not complete.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -161,7 +161,7 @@ impl<M: StateMachine> Replica<M> {
         let mut new = self.identify_new_member(address).await?;
         // Reread the configuration: the version may have been raised while the new replica was starting.
         let current = self.configuration().await?;
-        if versions::application_version(&current) != Some(1) {
+        if current.cluster_version() > cluster_version::FIRST {
             self.check_version(address, &current).await?;
             // The peer handshake never reports a cluster version above 3. The check above has shown that the new
             // replica supports the cluster's current version, so record that version instead.
@@ -180,14 +180,16 @@ impl<M: StateMachine> Replica<M> {
         Ok(call_once(stream, &request, MAX_GREETING_TIMEOUT).await.unwrap_or_default())
     }
 
-    /// Rejects the replica at `address` if its application version is older than the cluster's.
+    /// Rejects the replica at `address` if its binary is too old for the cluster.
     async fn check_version(&self, address: &str, members: &Configuration) -> Result<(), MemberError> {
         let response = self.call_new_replica(address, Request::Version.encode(Bytes::new())).await?;
         let refusal = match Advertised::decode(&response.head) {
+            Some(advertised) if advertised.cluster.newest < members.cluster_version() => Some(
+                "the replica cannot read this cluster's compressed snapshots: build it with kv-service 0.1.11 or later"
+                    .to_owned(),
+            ),
             Some(advertised) => advertised.now.too_old_for(members),
-            // Every binary supports version 1.
-            None => (versions::application_version(members) > Some(1))
-                .then(|| "the replica does not report its application version".to_owned()),
+            None => Some("the replica does not report its application version".to_owned()),
         };
         refusal.map_or(Ok(()), |reason| Err(MemberError::Refused(format!("at {address}, {reason}"))))
     }

@@ -103,6 +103,10 @@ pub struct ExtraOptions {
     /// Holds the cluster at or below this [application version](super::Application::VERSION). While the cluster stays
     /// at the old version, any replica can roll back to the old binary.
     pub hold_version: Option<u32>,
+    /// Starts to compress snapshots as soon as every member can read them, and none sets `hold_version`. Set it on all
+    /// replicas. This is permanent: binaries with release 0.1.10 of this crate can then neither start nor join. By
+    /// default, compression starts when the application version next rises.
+    pub compress_snapshots: bool,
     /// The minimum interval between [state comparisons](super::Replica::difference), or `None` to disable them. The
     /// default is 2 seconds. Use the same value on all replicas: the leader's setting determines the interval, and a
     /// reported divergence clears only after a comparison that includes every member.
@@ -144,6 +148,7 @@ impl Default for ExtraOptions {
             timeout: Duration::from_secs(10),
             create_at_once: false,
             hold_version: None,
+            compress_snapshots: false,
             compare_interval: Some(Duration::from_secs(2)),
             check_types: cfg!(panic = "unwind"),
             preferred_leader: false,

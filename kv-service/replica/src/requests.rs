@@ -18,6 +18,7 @@ use raft_core::state_machine::StateMachine;
 use serde::Serialize;
 
 use super::changes::MembershipChanger;
+use super::cluster_version::ClusterVersions;
 use super::comparison::Comparison;
 use super::gate::Gate;
 use super::health::{Health, state_problem};
@@ -46,6 +47,7 @@ pub(super) struct RequestHandler<M: StateMachine> {
 
 pub(super) struct HandlerParts<M: StateMachine> {
     pub(super) supported: SupportedVersions,
+    pub(super) cluster: ClusterVersions,
     pub(super) is_preferred_leader: bool,
     pub(super) comparison: Comparison<M>,
     pub(super) schemas: Arc<Schemas>,
@@ -58,6 +60,7 @@ impl<M: StateMachine> RequestHandler<M> {
     pub(super) fn new(node: &NodeHandle<M>, forwarder: &Forwarder, parts: HandlerParts<M>) -> Self {
         let HandlerParts {
             supported,
+            cluster,
             is_preferred_leader,
             comparison,
             schemas,
@@ -68,6 +71,7 @@ impl<M: StateMachine> RequestHandler<M> {
         let comparison = Arc::new(comparison);
         let versions = Versions::new(
             supported,
+            cluster,
             node.clone(),
             forwarder.clone(),
             Arc::clone(&comparison),

@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use super::StartError;
+use super::cluster_version::{self, ClusterVersions};
 use super::comparison::{Comparison, OwnChecks};
 use super::ending::{ExitWatcher, PortWatcher};
 use super::feed::Feed;
@@ -39,7 +40,7 @@ use super::upgrade_snapshot::OldEntries;
 use super::{ExtraOptions, Options, Replica, join_blocking, recovery, terms, versions};
 
 /// Allows renaming, because a replica's name defaults to its address and so changes whenever it moves.
-const RULES: Rules = Rules::any_name(versions::VERSIONED_CLUSTER_VERSION);
+const RULES: Rules = Rules::any_name(cluster_version::COMPRESSED);
 
 /// A hook that initializes the state machine. Runs on a blocking thread, after the data directory is locked.
 type Attach<M> = fn(&mut M, &mut Hooks<M>) -> Result<(), StartError>;
@@ -97,6 +98,7 @@ fn launch<M: StateMachine>(
     let addresses = Arc::new(AddressRecorder::new(&node, &forwarder, &connector, &local));
     let handler_parts = HandlerParts {
         supported,
+        cluster: ClusterVersions::new(extra),
         is_preferred_leader: extra.preferred_leader,
         comparison,
         schemas,
@@ -225,7 +227,7 @@ impl<M: StateMachine> Replica<M> {
             connector: Arc::clone(&self.connector),
             peers: forwarder.calls.peers().clone(),
             creates_at_once,
-            newest_version: versions::FIRST_CLUSTER_VERSION,
+            newest_version: cluster_version::FIRST,
             earlier_backup: None,
         };
         let search = SurvivorSearch {
@@ -341,7 +343,7 @@ async fn prepare(
     let (directory, channels) = (DataDirectory::lock(&dir)?, node::channels());
     bootstrap::check_refusal(&directory, REMEDIES)?;
     let peers = Peers::from_join_list(&replicas, address.as_str());
-    let opened = directory.open_for_start(&extra.log, &raft, &channels.0, peers, None).await?;
+    let opened = directory.open_for_start(&extra.log, &raft, &channels.0, peers, Default::default()).await?;
     let mut local = Local {
         node_id: opened.node_id,
         name,

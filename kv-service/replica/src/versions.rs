@@ -4,9 +4,7 @@
 //! to 1. The leader asks every member which version it allows, compares their states in the new format, and raises the
 //! version in one configuration change.
 //!
-//! The *cluster version* is a separate number, which describes this crate rather than the application. The same
-//! configuration change sets it to 4, so that binaries built on earlier releases of this crate refuse to start instead
-//! of ignoring the notes.
+//! The same change raises the [cluster version](super::cluster_version) as far as all members allow.
 //!
 //! Invariant (raised first): commands use a new version only after the entry that raises it is committed. The log
 //! therefore contains only command versions that every member has allowed.
@@ -25,21 +23,16 @@ use raft_core::error::ReadError;
 use raft_core::node::{Consistency, NodeHandle, NodeStatus, Observation};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{NodeId, Term};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use super::cluster_version::{self, ClusterVersions};
 use super::comparison::Comparison;
 use super::health::state_problem;
 use super::proposals::Proposer;
 use super::protocol::{Difference, Request, SupportedVersions};
 use super::schemas::Schemas;
-
-/// The cluster version while the application version is 1.
-pub(super) const FIRST_CLUSTER_VERSION: u32 = 3;
-
-/// The first cluster version that allows application versions above 1.
-pub(super) const VERSIONED_CLUSTER_VERSION: u32 = 4;
 
 /// The interval between the leader's attempts to raise the version.
 const RAISE_INTERVAL: Duration = Duration::from_millis(500);
@@ -62,21 +55,21 @@ const REPORT_REFUSAL_FOR: Duration = Duration::from_secs(10);
 pub(super) fn application_version(members: &Configuration) -> Option<u32> {
     let noted =
         members.members().iter().filter_map(|member| postcard::from_bytes(members.note(member.id)).ok());
-    noted.max().or((members.cluster_version() < VERSIONED_CLUSTER_VERSION).then_some(1))
+    noted.max().or((members.cluster_version() < cluster_version::VERSIONED).then_some(1))
 }
 
 /// Returns the member notes that record `version`.
 pub(super) fn notes(version: u32, members: impl Iterator<Item = NodeId>) -> BTreeMap<NodeId, Vec<u8>> {
-    members.filter(|_| version > 1).map(|id| (id, note(version))).collect()
+    members.map(|id| (id, note(version))).collect()
 }
 
-/// Version 1 has no note.
 pub(super) fn note(version: u32) -> Vec<u8> {
-    if version > 1 {
-        postcard::to_vec(&version).expect("serializing to memory cannot fail")
-    } else {
-        Vec::new()
-    }
+    postcard::to_vec(&version).expect("serializing to memory cannot fail")
+}
+
+/// The application version that a new member's note must record. The first cluster version has no notes.
+pub(super) fn noted_version(members: &Configuration) -> Option<u32> {
+    application_version(members).filter(|_| members.cluster_version() >= cluster_version::VERSIONED)
 }
 
 pub(super) fn committed_configuration(observation: &Observation) -> Option<&Configuration> {
@@ -100,16 +93,25 @@ impl SupportedVersions {
 }
 
 /// The response to [`Request::Version`]. Field order is part of the protocol.
-#[derive(Clone, Copy, Serialize, Deserialize)]
+#[derive(Clone, Copy, Serialize)]
 pub(super) struct Advertised {
     pub(super) now: SupportedVersions,
     /// The version that the replica will allow if its startup checks pass.
     expected: u32,
+    /// Release 0.1.10 omits this field, and ignores it.
+    pub(super) cluster: SupportedVersions,
 }
 
 impl Advertised {
+    pub(super) async fn query(forwarder: &Forwarder, member: NodeId, limit: Duration) -> Option<Self> {
+        let response = Request::Version.send(Default::default(), forwarder.clone(), member, limit).await?;
+        Self::decode(&response.message.head)
+    }
+
     pub(super) fn decode(head: &[u8]) -> Option<Self> {
-        postcard::from_bytes(head).ok()
+        let ((now, expected), rest) = postcard::take_from_bytes(head).ok()?;
+        let cluster = postcard::from_bytes(rest).unwrap_or(cluster_version::UNSTATED);
+        Some(Self { now, expected, cluster })
     }
 }
 
@@ -118,6 +120,8 @@ impl Advertised {
 struct VersionPoll {
     /// The highest version that all responding members expect to allow, but at least the current version.
     allowed: u32,
+    /// The highest cluster version that all responding members allow.
+    cluster_version: u32,
     /// The first member found to be blocking the upgrade.
     blocker: Option<Blocker>,
     /// The members that have not responded, or have not finished their startup checks.
@@ -163,6 +167,7 @@ fn describe_divergence(difference: &Difference) -> String {
 /// Raises the application version, and determines the version for this replica's commands.
 pub(super) struct Versions<M: StateMachine> {
     pub(super) supported: SupportedVersions,
+    cluster: ClusterVersions,
     node: NodeHandle<M>,
     forwarder: Forwarder,
     comparison: Arc<Comparison<M>>,
@@ -182,6 +187,7 @@ pub(super) struct Versions<M: StateMachine> {
 impl<M: StateMachine> Versions<M> {
     pub(super) fn new(
         supported: SupportedVersions,
+        cluster: ClusterVersions,
         node: NodeHandle<M>,
         forwarder: Forwarder,
         comparison: Arc<Comparison<M>>,
@@ -190,6 +196,7 @@ impl<M: StateMachine> Versions<M> {
         let is_newest = AtomicBool::new(supported.newest == 1);
         Self {
             supported,
+            cluster,
             node,
             forwarder,
             comparison,
@@ -224,7 +231,11 @@ impl<M: StateMachine> Versions<M> {
         let problem = state_problem(&self.schemas, &self.comparison);
         let expected = if problem.is_none() { self.supported.allowed } else { 1 };
         let allowed = if is_checked { expected } else { 1 };
-        Advertised { now: SupportedVersions { allowed, ..self.supported }, expected }
+        Advertised {
+            now: SupportedVersions { allowed, ..self.supported },
+            expected,
+            cluster: self.cluster.supported,
+        }
     }
 
     /// This replica's response to a version request. A leader that has found divergence allows only version 1, so that
@@ -232,7 +243,11 @@ impl<M: StateMachine> Versions<M> {
     pub(super) async fn advertised(&self) -> Advertised {
         let term = self.forwarder.observed.borrow().term;
         if matches!(&*self.obstacle.lock(), Some((at, _, Obstacle::Diverged(_))) if *at == term) {
-            return Advertised { now: SupportedVersions { allowed: 1, ..self.supported }, expected: 1 };
+            return Advertised {
+                now: SupportedVersions { allowed: 1, ..self.supported },
+                expected: 1,
+                cluster: self.cluster.supported,
+            };
         }
         self.local_versions().await
     }
@@ -240,18 +255,20 @@ impl<M: StateMachine> Versions<M> {
     /// Asks the members in turn, and waits up to `limit` for each.
     async fn poll(&self, local: Advertised, members: &Configuration, limit: Duration) -> VersionPoll {
         let current = self.supported.version_in(members);
-        let mut poll = VersionPoll { allowed: local.expected.max(current), ..VersionPoll::default() };
+        let mut poll = VersionPoll {
+            allowed: local.expected.max(current),
+            cluster_version: local.cluster.allowed,
+            ..VersionPoll::default()
+        };
         let others = members.members().iter().filter(|member| member.id != self.forwarder.id);
         for member in members.member(self.forwarder.id).into_iter().chain(others) {
             let name = member.name.clone();
             let response = if member.id == self.forwarder.id {
                 Some(local)
             } else {
-                let response =
-                    Request::Version.send(Default::default(), self.forwarder.clone(), member.id, limit);
-                response.await.and_then(|response| Advertised::decode(&response.message.head))
+                Advertised::query(&self.forwarder, member.id, limit).await
             };
-            let Some(Advertised { now, expected }) = response else {
+            let Some(Advertised { now, expected, cluster }) = response else {
                 if !self.forwarder.calls.peers().is_connected(member.id) {
                     poll.unreachable = Some((name.clone(), UNREACHABLE_ADVICE));
                 }
@@ -267,6 +284,7 @@ impl<M: StateMachine> Versions<M> {
                 };
             }
             poll.allowed = poll.allowed.min(expected);
+            poll.cluster_version = poll.cluster_version.min(cluster.allowed);
             poll.pending.extend((now.allowed < expected).then_some(name));
         }
         poll
@@ -278,8 +296,7 @@ impl<M: StateMachine> Versions<M> {
         let (supported, mut observed) = (self.supported, self.node.observe());
         let is_due = |observation: &Observation| {
             let can_raise = |members| {
-                application_version(members)
-                    .map_or(supported.newest > 1, |version| version < supported.allowed)
+                application_version(members) < Some(supported.allowed) || self.wants_compression(members)
             };
             committed_configuration(observation).is_some_and(|members| {
                 supported.version_in(members) > supported.newest
@@ -292,14 +309,49 @@ impl<M: StateMachine> Versions<M> {
             if let Some(reason) = supported.too_old_for(&members) {
                 return Some(reason);
             }
-            sleep(self.try_to_raise(&members, observation.term).await).await;
+            let delay = if self.wants_compression(&members) {
+                self.try_to_compress(&members).await;
+                RAISE_INTERVAL
+            } else {
+                self.try_to_raise(&members, observation.term).await
+            };
+            sleep(delay).await;
+        }
+    }
+
+    /// An unfinished upgrade of the application comes first, because its rollback must stay possible.
+    fn wants_compression(&self, members: &Configuration) -> bool {
+        application_version(members) == Some(self.supported.newest) && self.cluster.wants_compression(members)
+    }
+
+    async fn try_to_compress(&self, members: &Configuration) {
+        if cluster_version::others_allow_compression(&self.forwarder, members, UNRESPONSIVE_AFTER).await {
+            self.record(members, self.supported.newest, cluster_version::COMPRESSED).await;
+        }
+    }
+
+    /// Records both versions in one configuration change.
+    async fn record(&self, members: &Configuration, version: u32, cluster_version: u32) {
+        let newest_version = cluster_version.max(members.cluster_version());
+        let ids = || members.members().iter().map(|member| member.id);
+        let raise = |id| MemberChange::Upgrade { id, newest_version };
+        // Abort if the membership has changed, because a new member was not polled.
+        let plan = |now: &Configuration| {
+            (now == members).then(|| (ids().map(raise).collect(), notes(version, ids()))).ok_or(())
+        };
+        if change_members(&self.node, None, None, Instant::now(), plan).await.is_ok() {
+            tracing::info!(
+                version,
+                cluster_version = newest_version,
+                "raised the application or cluster version"
+            );
         }
     }
 
     /// Returns the delay until the next attempt.
     async fn try_to_raise(&self, members: &Configuration, term: Term) -> Duration {
         let poll = async || self.poll(self.local_versions().await, members, UNRESPONSIVE_AFTER).await;
-        let VersionPoll { allowed: version, mut pending, .. } = poll().await;
+        let VersionPoll { allowed: version, mut cluster_version, mut pending, .. } = poll().await;
         if Some(version) <= application_version(members) {
             *self.obstacle.lock() = None;
             return RAISE_INTERVAL;
@@ -331,6 +383,7 @@ impl<M: StateMachine> Versions<M> {
             if after.allowed < version {
                 return RAISE_INTERVAL;
             }
+            cluster_version = cluster_version.min(after.cluster_version);
             pending = if after.pending.is_empty() { round.missing() } else { after.pending };
         }
         if !pending.is_empty() {
@@ -343,16 +396,8 @@ impl<M: StateMachine> Versions<M> {
             *obstacle = Some((term, version, Obstacle::Pending { members: pending, since }));
             return retry_delay;
         }
-        let ids = || members.members().iter().map(|member| member.id);
-        let raise = |id| MemberChange::Upgrade { id, newest_version: VERSIONED_CLUSTER_VERSION };
-        // Abort if the membership has changed, because a new member was not polled.
-        let plan = |now: &Configuration| {
-            (now == members).then(|| (ids().map(raise).collect(), notes(version, ids()))).ok_or(())
-        };
         *self.obstacle.lock() = None;
-        if change_members(&self.node, None, None, Instant::now(), plan).await.is_ok() {
-            tracing::info!(version, "raised the application version");
-        }
+        self.record(members, version, cluster_version).await;
         RAISE_INTERVAL
     }
 
@@ -486,10 +531,15 @@ mod tests {
     #[test]
     fn the_encoding_of_the_version_response_is_stable() {
         let now = SupportedVersions { newest: 3, allowed: 1 };
-        let head = postcard::to_vec(&Advertised { now, expected: 2 }).unwrap();
-        assert_eq!(head, [3, 1, 2]);
-        let Advertised { now, expected } = Advertised::decode(&head).unwrap();
-        assert_eq!([now.newest, now.allowed, expected], [3, 1, 2]);
+        let cluster = SupportedVersions { newest: 8, allowed: 4 };
+        let head = postcard::to_vec(&Advertised { now, expected: 2, cluster }).unwrap();
+        assert_eq!(head, [3, 1, 2, 8, 4]);
+        let fields = |head| {
+            let Advertised { now, expected, cluster } = Advertised::decode(head).unwrap();
+            [now.newest, now.allowed, expected, cluster.newest, cluster.allowed]
+        };
+        assert_eq!(fields(&head), [3, 1, 2, 8, 4]);
+        assert_eq!(fields(&head[..3]), [3, 1, 2, 4, 4], "the response of 0.1.10");
     }
 
     #[test]

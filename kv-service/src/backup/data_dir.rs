@@ -62,7 +62,8 @@ pub(crate) fn read_with_end(dir: &Path) -> Result<(Backup, LogEnd), BackupError>
     recorded_formats(&StdFs, dir)?;
     let log = raft_log::inspect(&dir.join(LOG), StdFs).map_err(|error| match error {
         OpenError::NotInitialised { .. }
-            if Contents::detect(dir) == Contents::Flat && stored_bytes(dir) > 0 =>
+            if Contents::detect(dir) == Contents::Flat
+                && stored_bytes(dir, SNAPSHOTS) + stored_bytes(dir, LOG) > 0 =>
         {
             corrupt(dir, "the log is missing")
         }
@@ -73,7 +74,7 @@ pub(crate) fn read_with_end(dir: &Path) -> Result<(Backup, LogEnd), BackupError>
     if let Some(refusal) = log.refusals.first() {
         return Err(corrupt(dir, refusal));
     }
-    let allowance = Allowance::new(stored_bytes(dir));
+    let allowance = Allowance::new(0);
     let loaded = load(dir, &log, &allowance);
     allowance.check().map_err(|source| BackupError::Read { path: dir.to_owned(), source })?;
     loaded.map(|(store, end)| (Backup::new(dir, store, Vec::new()), end))
@@ -106,13 +107,10 @@ fn verify_metadata(dir: &Path, end: &LogEnd) -> Result<Option<String>, BackupErr
     Ok(metadata.slots.iter().any(Result::is_err).then(|| warning.to_owned()))
 }
 
-/// An upper bound on the bytes that loading reads: the largest snapshot plus the log.
-pub(super) fn stored_bytes(dir: &Path) -> u64 {
-    let lengths = |name| {
-        let files = dir.join(name).read_dir().into_iter().flatten();
-        files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len()))
-    };
-    lengths(SNAPSHOTS).max().unwrap_or(0) + lengths(LOG).sum::<u64>()
+/// The size of the files in the subdirectory `name`.
+fn stored_bytes(dir: &Path, name: &str) -> u64 {
+    let files = dir.join(name).read_dir().into_iter().flatten();
+    files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum()
 }
 
 fn load(dir: &Path, log: &Inspection<StdFs>, allowance: &Allowance) -> Result<(Store, LogEnd), BackupError> {
@@ -169,7 +167,8 @@ pub(super) fn lock(dir: &Path) -> Result<Option<File>, BackupError> {
     })
 }
 
-/// Returns the state and the metadata of the newest intact snapshot, and the errors of newer ones.
+/// Returns the state and the metadata of the newest intact snapshot, and the errors of newer ones. Tells `allowance` to
+/// expect that snapshot and the whole log.
 pub(super) fn newest_snapshot(
     dir: &Path,
     allowance: &Allowance,
@@ -177,10 +176,13 @@ pub(super) fn newest_snapshot(
     let snapshots = raft_snapshot::inspect(&dir.join(SNAPSHOTS), &StdFs, raft_snapshot::Options::default());
     let mut store = Store::new();
     let mut errors = Vec::new();
+    let log_bytes = stored_bytes(dir, LOG);
+    allowance.expect_input(log_bytes);
     for snapshot in snapshots.map_err(|error| unusable(dir, error, ACCESS_HINT))?.into_iter().rev() {
         match snapshot.contents {
             Ok((info, state)) => {
                 let failed = |error| corrupt(dir, format!("{}: {error}", snapshot.path.display()));
+                allowance.expect_input(snapshot.uncompressed_bytes + log_bytes);
                 store.restore(&mut allowance.meter(state)).map_err(failed)?;
                 return Ok((store, info.meta, errors));
             }

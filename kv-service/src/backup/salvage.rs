@@ -19,7 +19,7 @@ use raft_core::types::{EntryId, LogIndex, NodeId};
 use raft_snapshot::Flaw;
 use rustix::io::Errno;
 
-use super::data_dir::{ACCESS_HINT, corrupt, lock, newest_snapshot, stored_bytes, unusable};
+use super::data_dir::{ACCESS_HINT, corrupt, lock, newest_snapshot, unusable};
 use super::restore::{OLD_CLUSTER_WARNING, create, reserve_memory, write};
 use super::{BackupError, NewNode, RestoreOptions};
 use crate::INITIAL_CLUSTER_VERSION;
@@ -109,7 +109,7 @@ impl Salvaged {
         let dir = &layout::storage_dir(source);
         let _lock = lock(dir)?;
         recorded_formats(&StdFs, dir)?;
-        let allowance = Allowance::new(stored_bytes(dir));
+        let allowance = Allowance::new(0);
         let loaded = Self::load(dir, &allowance);
         allowance.check().map_err(|source| BackupError::Read { path: dir.to_owned(), source })?;
         loaded

@@ -23,7 +23,7 @@ use crate::store::{Claim, Offer, Preloaded};
 /// The chunks that may wait for the decoder. Beyond that, the transfer waits.
 const QUEUED_CHUNKS: usize = 4;
 
-/// The spare memory that a load needs, as a multiple of the snapshot's size.
+/// The spare memory that a load needs, as a multiple of the snapshot's uncompressed size.
 const MEMORY_FACTOR: u64 = 2;
 
 /// How long a loaded state waits for its snapshot to be published. The node may no longer need that snapshot.
@@ -42,12 +42,14 @@ pub(super) fn wrap<S>(memory: &Arc<Memory>) -> impl FnOnce(S) -> EarlyLoading<S>
 }
 
 impl<S: SnapshotStore> EarlyLoading<S> {
-    /// A node with a snapshot has a large state already, which would stay in memory beside the new one. An embedded node
-    /// does not measure its memory.
-    fn may_load(&self, info: &SnapshotInfo) -> bool {
-        self.inner.latest().is_none()
-            && self.memory.limit().is_some()
-            && self.memory.spare() / MEMORY_FACTOR >= info.length
+    /// The uncompressed size up to which a snapshot may be loaded early. A node with a snapshot has a large state already,
+    /// which would stay in memory beside the new one. An embedded node does not measure its memory.
+    fn max_body_bytes(&self) -> u64 {
+        if self.inner.latest().is_none() && self.memory.limit().is_some() {
+            self.memory.spare() / MEMORY_FACTOR
+        } else {
+            0
+        }
     }
 }
 
@@ -55,17 +57,19 @@ impl<S: SnapshotStore> SnapshotStore for EarlyLoading<S> {
     fn sink(&mut self, offer: &SnapshotOffer) -> Box<dyn ChunkSink> {
         let inner = self.inner.sink(offer);
         *self.load.get_mut() = None;
-        if !self.may_load(&offer.info) {
+        let max_body_bytes = self.max_body_bytes();
+        if offer.info.length > max_body_bytes {
             return inner;
         }
         let (sender, chunks) = sync_channel(QUEUED_CHUNKS);
         let (state, claim) = Claim::new();
-        let file = Arriving { chunks, chunk: io::Cursor::default(), memory: Arc::clone(&self.memory) };
+        let file = Arriving { chunks, chunk: io::Cursor::default() };
+        let allowed = Allowed { remaining: max_body_bytes, memory: Arc::clone(&self.memory) };
         let length = offer.info.length;
         let activity = Arc::clone(self.memory.activity());
         let run = move || {
             activity.early_loads.fetch_add(1, Relaxed);
-            load(file, length, state);
+            load(file, length, allowed, state);
             activity.early_loads.fetch_sub(1, Relaxed);
         };
         // If the thread cannot start, the dropped channels end the load.
@@ -86,6 +90,10 @@ impl<S: SnapshotStore> SnapshotStore for EarlyLoading<S> {
         self.inner.latest()
     }
 
+    fn uncompressed_bytes(&self) -> u64 {
+        self.inner.uncompressed_bytes()
+    }
+
     fn create(&mut self, meta: SnapshotMeta, view: Box<dyn SnapshotView>) {
         self.inner.create(meta, view);
     }
@@ -103,11 +111,10 @@ impl<S: SnapshotStore> SnapshotStore for EarlyLoading<S> {
     }
 }
 
-fn load(mut file: Arriving, length: u64, offer: Offer) {
+fn load(mut file: Arriving, length: u64, allowed: Allowed, offer: Offer) {
     let body = arriving_body(&mut file, length, raft_snapshot::Options::default());
-    let Some(state) = body.ok().and_then(|mut body| Preloaded::read_without_waiting(&mut body)) else {
-        return;
-    };
+    let state = body.ok().and_then(|body| Preloaded::read_without_waiting(&mut Limited { body, allowed }));
+    let Some(state) = state else { return };
     // The chunks end when the sink is dropped, after it has verified the file.
     if io::copy(&mut file, &mut io::sink()).is_ok() {
         offer.hold(state, PUBLICATION_TIMEOUT);
@@ -138,21 +145,41 @@ impl ChunkSink for Tee {
     }
 }
 
-/// The bytes of the file. Reading fails while memory is short.
+/// The bytes of the file.
 struct Arriving {
     chunks: Receiver<Vec<u8>>,
     chunk: io::Cursor<Vec<u8>>,
-    memory: Arc<Memory>,
 }
 
 impl Read for Arriving {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.chunk.position() == self.chunk.get_ref().len() as u64 {
             self.chunk = io::Cursor::new(self.chunks.recv().unwrap_or_default());
-            if self.memory.is_under_pressure() {
-                return Err(io::ErrorKind::OutOfMemory.into());
-            }
         }
         self.chunk.read(buffer)
+    }
+}
+
+/// How much more of the body a load may read.
+struct Allowed {
+    remaining: u64,
+    memory: Arc<Memory>,
+}
+
+/// A body that fails once it exceeds its limit, or memory is short. One chunk of a compressed file can hold gigabytes, so
+/// the chunks cannot be checked instead.
+struct Limited<R> {
+    body: R,
+    allowed: Allowed,
+}
+
+impl<R: Read> Read for Limited<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.body.read(buffer)?;
+        match self.allowed.remaining.checked_sub(count as u64) {
+            Some(remaining) if !self.allowed.memory.is_under_pressure() => self.allowed.remaining = remaining,
+            _ => return Err(io::ErrorKind::OutOfMemory.into()),
+        }
+        Ok(count)
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! 1. Apply `--force-new-cluster`.
 //! 2. Give a new or restored node its identity, which may mean waiting for other nodes.
-//! 3. Load and verify the newest snapshot, open the log, and check with the other members that this node may still run.
+//! 3. Load and verify the newest snapshot while reading the log, open the log, and check with the other members that this node may still run.
 //! 4. Record the directory's format, and complete a pending recovery.
 //! 5. Finish loading the store, if step 3 could not.
 //! 6. After a restore that has taken no write, wait until no other cluster runs in this node's place.
@@ -30,7 +30,7 @@ use crate::membership::newcomer::StartingNode;
 use crate::membership::roster::{self, Details};
 use crate::memory::Memory;
 use crate::node::bootstrap::{self, Lookout, Restore, Rules, WaitReasonSender};
-use crate::node::data_dir::{DataDirError, DataDirectory, FlagMarker, Opened, Peers};
+use crate::node::data_dir::{DataDirError, DataDirectory, FlagMarker, HeadStart, Opened, Peers};
 use crate::node::network::Network;
 use crate::node::{Host, promise};
 use crate::store::{Preloaded, SharedAccess};
@@ -86,8 +86,8 @@ impl<F: Fs> PreparedNode<F> {
             Load::AfterRecovery => Preload::Nothing,
         };
         let peers = Peers::from_join_list(&config.network.join, config.network.peer_address.as_str());
-        let verification = preload.verification(memory).await;
-        let mut opened = directory.open_for_start(log, raft, sinks, peers, verification).await?;
+        let head_start = directory.head_start(log, raft, preload.verification(memory)).await;
+        let mut opened = directory.open_for_start(log, raft, sinks, peers, head_start).await?;
         let mut local = profile.add_token(local_identity(config, opened.node_id, opened.cluster_id()));
         let members = opened.configuration().cloned();
         let members = members.as_ref();
@@ -103,7 +103,7 @@ impl<F: Fs> PreparedNode<F> {
             drop(opened);
             let options = *log;
             directory.run_blocking(move |directory| recovery::complete(directory, &options)).await?;
-            opened = directory.open_for_start(log, raft, sinks, peers, None).await?;
+            opened = directory.open_for_start(log, raft, sinks, peers, HeadStart::default()).await?;
         }
 
         log_startup(config, data_dir, &opened, &local);

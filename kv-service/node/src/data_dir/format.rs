@@ -20,6 +20,10 @@ pub const FORMAT: u32 = 3;
 /// can still roll back to the previous release.
 pub const FORMAT_AT_START: u32 = 2;
 
+/// The first cluster version whose snapshots are compressed, for `kvd` and for replicas. It needs no marker, because a
+/// snapshot file states its own format, and release 0.1.10 refuses this cluster version.
+pub const COMPRESSED_SNAPSHOTS_VERSION: u32 = 8;
+
 const PREFIX: &str = SmallFile::Format.name();
 
 /// Returns the formats recorded in the directory at `path`. Requires no lock and changes nothing.

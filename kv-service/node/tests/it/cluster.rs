@@ -67,8 +67,10 @@ async fn start(root: &Path, address: &str, addresses: &[String]) -> Node {
     let raft = raft_core::Options::default();
     let log = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
     let peers = Peers::from_join_list(addresses, address);
-    let opened =
-        directory.open_for_start(&log, &raft, &channels.0, peers, None).await.expect("the log opens");
+    let opened = directory
+        .open_for_start(&log, &raft, &channels.0, peers, Default::default())
+        .await
+        .expect("the log opens");
     let member = Member {
         id: opened.node_id,
         role: MemberRole::Voter,

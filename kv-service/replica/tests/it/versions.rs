@@ -164,7 +164,7 @@ async fn a_rolling_upgrade_can_return_until_the_version_rises() {
     // The release before this one refuses this cluster version.
     let members = joined.node().observe().borrow().configuration.clone().unwrap();
     assert!(
-        members.cluster_version() == 4
+        members.cluster_version() == 8
             && members.members().iter().all(|member| !members.note(member.id).is_empty())
     );
 }

@@ -110,11 +110,13 @@ impl Service {
         let log_bytes = self.parts.log.bytes_recovered.get() + self.parts.log.bytes_written.get();
         let unapplied = last.saturating_sub(status.applied.index.max(snapshot).0);
         let unapplied_bytes = unapplied * (log_bytes / entries.max(1));
+        let snapshot_bytes = status.uncompressed_snapshot_bytes;
         if status.applied.index < snapshot {
             let loaded = memory.activity().memory.loaded_bytes();
-            memory.estimate_need(loaded, status.snapshot_bytes.saturating_sub(loaded) + unapplied_bytes);
+            memory.estimate_need(loaded, snapshot_bytes.saturating_sub(loaded) + unapplied_bytes);
         } else {
-            memory.estimate_need(status.next_snapshot_bytes, unapplied_bytes);
+            let applied_bytes = status.next_snapshot_bytes.saturating_sub(status.snapshot_bytes);
+            memory.estimate_need(snapshot_bytes + applied_bytes, unapplied_bytes);
         }
     }
 

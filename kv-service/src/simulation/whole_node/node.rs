@@ -458,6 +458,10 @@ impl SnapshotStore for Stores {
         self.with(|_, snapshots| snapshots.latest())
     }
 
+    fn uncompressed_bytes(&self) -> u64 {
+        self.with(|_, snapshots| snapshots.uncompressed_bytes())
+    }
+
     fn create(&mut self, meta: SnapshotMeta, view: Box<dyn SnapshotView>) {
         self.with(|_, snapshots| snapshots.create(meta, view));
     }

@@ -24,8 +24,11 @@ struct Restored {
 }
 
 impl Restored {
-    fn load(Inspected { path, contents, .. }: Inspected, keep: Keep) -> Result<Self, InspectError> {
-        let allowance = Allowance::new(contents.as_ref().map_or(0, |(info, _)| info.length));
+    fn load(
+        Inspected { path, contents, uncompressed_bytes, .. }: Inspected,
+        keep: Keep,
+    ) -> Result<Self, InspectError> {
+        let allowance = Allowance::new(uncompressed_bytes);
         let contents = contents.map_err(|error| error.to_string()).and_then(|(info, reader)| {
             let loaded = Loaded::read(&mut allowance.meter(reader), keep);
             Ok((info, loaded.map_err(|error| format!("{}: {error}", path.display()))?))
