@@ -185,7 +185,8 @@ class Cluster(Processes):
     def client_url(self, name: str) -> str:
         return f"{self.scheme}://{self.clients[name]}"
 
-    def start_node(self, name: str) -> None:
+    def start_node(self, name: str, cgroup: pathlib.Path | None = None) -> None:
+        """`cgroup` is the `cgroup.procs` file that the node joins before it starts."""
         client = self.client_url(name)
         peer = self.peers[name]
         flags = [
@@ -201,7 +202,8 @@ class Cluster(Processes):
             flags.append(f"--listen-client-http-urls={self.scheme}://{self.http[name]}")
         if self.tls:
             flags += self.tls.node_flags()
-        self.start(name, [*self.store.command, *flags, *self.flags])
+        wrapper = ["sh", "-c", 'echo $$ > "$0" && exec "$@"', str(cgroup)] if cgroup else []
+        self.start(name, [*wrapper, *self.store.command, *flags, *self.flags])
 
     def connection(self, name: str, limit: float = LIMIT, token: str = "") -> JsonClient:
         address = self.http.get(name, self.clients[name])
@@ -239,6 +241,16 @@ class Cluster(Processes):
         """The user and system time of all nodes since their start."""
         self.check()
         return sum(map(process_cpu_seconds, self.pids()))
+
+    def thread_cpu_seconds(self, name: str, thread: str) -> float:
+        """The CPU time of a node's threads with this name."""
+        nanoseconds = 0
+        for task in pathlib.Path(f"/proc/{self.running[name].pid}/task").iterdir():
+            # Other threads end meanwhile.
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                if (task / "comm").read_text().strip() == thread:
+                    nanoseconds += int((task / "schedstat").read_text().split()[0])
+        return nanoseconds / 1e9
 
     def memory_bytes(self, name: str, field: str) -> int:
         """Reads a size from the status file of a node's process."""

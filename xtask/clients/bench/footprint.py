@@ -4,6 +4,7 @@ The load uses gRPC, because etcd's JSON gateway would distort its memory usage.
 """
 
 import base64
+import collections
 import dataclasses
 import itertools
 import pathlib
@@ -33,6 +34,7 @@ PERIODS = 2
 MAX_PERIODS = 100
 CALLERS = 128
 PUTS_PER_FILL = 16
+FILLS_IN_FLIGHT = 8
 PAGE_KEYS = 500
 # The continuous backup lags by up to 5 s.
 BACKUP_LAG = 6
@@ -73,19 +75,23 @@ class Workload:
             return f"containerd://{self.random.randbytes(32).hex()}".encode()
         return str(uuid.UUID(bytes=self.random.randbytes(16))).encode()
 
+    def value(self, parts: list[bytes]) -> bytes:
+        """Returns a new copy of a sample."""
+        parts = parts.copy()
+        parts[1::2] = map(self.randomise, parts[1::2])
+        return b"".join(parts)
+
     def put(self, resource: str, number: int) -> Json:
         samples = self.samples[resource]
-        parts = samples[number % len(samples)].copy()
-        parts[1::2] = map(self.randomise, parts[1::2])
         key = f"/registry/{resource}/team-{number // 20:05}/application-{number:010}".encode()
-        value = b"".join(parts)
+        value = self.value(samples[number % len(samples)])
         self.bytes_put += len(key) + len(value)
         return {"key": key, "value": value}
 
-    def objects(self) -> Iterator[Json]:
+    def objects(self, share: float = 1) -> Iterator[Json]:
+        """Writes this share of the objects, in random order."""
         objects = [(resource, number) for resource, count in self.counts.items() for number in range(count)]
-        self.random.shuffle(objects)
-        return itertools.starmap(self.put, objects)
+        return itertools.starmap(self.put, self.random.sample(objects, round(share * len(objects))))
 
     def period(self) -> Iterator[Json]:
         weights = list(WRITES_PER_SECOND.values())
@@ -112,11 +118,16 @@ class Client:
     def revision(self) -> int:
         return int(self.send("kv/range", key=b"?").result().header.revision)
 
-    def fill(self, puts: Iterator[Json], per_transaction: int = PUTS_PER_FILL) -> None:
-        while batch := list(itertools.islice(puts, per_transaction)):
+    def fill(self, puts: Iterator[Json]) -> None:
+        in_flight: collections.deque[Any] = collections.deque()
+        while batch := list(itertools.islice(puts, PUTS_PER_FILL)):
             # A transaction may write each key only once.
             operations = {put["key"]: {"request_put": put} for put in batch}
-            self.send("kv/txn", success=operations.values()).result()
+            in_flight.append(self.send("kv/txn", success=operations.values()))
+            if len(in_flight) == FILLS_IN_FLIGHT:
+                in_flight.popleft().result()
+        for future in in_flight:
+            future.result()
 
     def update(self, puts: list[Json]) -> None:
         futures = [

@@ -8,7 +8,8 @@ import contextlib
 import itertools
 import os
 import pathlib
-import random
+import shutil
+import statistics
 import subprocess
 import sys
 import time
@@ -17,10 +18,11 @@ from typing import Literal
 
 # The environment in which mypy runs does not contain this library.
 import grpc  # type: ignore[import-untyped]
+from bench import footprint
 from bench.cluster import Certificates, Cluster, Store, free_address, kill
-from bench.footprint import NODE, Client
+from bench.footprint import CALLERS, NODE, Client
 from bench.lease_updates import UPDATES_PER_BATCH, lease_puts
-from etcd_grpc import Json
+from bench.slow_disk import BYTES_PER_SECOND, slow_disk
 from harness.json_client import Failure
 
 Unit = Literal["seconds", "bytes"]
@@ -28,37 +30,38 @@ Report = Callable[[str, float, Unit], None]
 
 LEARNER = "n2"
 UPDATES = "lease-updates"
-RESOURCES = "pods", "configmaps", "secrets"
-OBJECT_BYTES = range(2_000, 8_001)
-MEAN_OBJECT_BYTES = (OBJECT_BYTES[0] + OBJECT_BYTES[-1]) / 2
 # A cluster of 100,000 Nodes stores about 32 GB.
 LEASES_PER_GB = 3_125
-PUTS_PER_TRANSACTION = 100
 # Memory and disk usage are sampled after this many puts.
 PUTS_PER_SAMPLE = 2_000
 # A period stands for the five minutes between Kubernetes' compactions.
 PERIODS = 2
 REWRITTEN_PER_PERIOD = 0.2
+TIMED_UPDATES = 40_000
+# kvd's snapshot policy, from raft-core/src/driver/schedule.rs.
+MIN_CYCLE_BYTES = 256 << 20
+MAX_COMPRESSION_CREDIT = 4
+# The trailer of kvd's snapshot files begins with the uncompressed size.
+TRAILER_BYTES = 60
+SLOW = f"{BYTES_PER_SECOND // 1_000_000} MB/s disk"
 OUTAGE_SECONDS = 60
 STEP_TIMEOUT = 1_800
 POLL_SECONDS = 0.1
 
 
-class Workload:
-    """Generates put requests, the same for every store."""
+class Workload(footprint.Workload):
+    """The cluster of footprint.py, scaled to this size without its history."""
 
-    def __init__(self, gigabytes: float) -> None:
-        self.random = random.Random(1)
-        self.objects = range(max(len(RESOURCES), round(gigabytes * 1e9 / MEAN_OBJECT_BYTES)))
-        self.pods = len(self.objects[:: len(RESOURCES)])
+    def __init__(self, samples: dict[str, list[bytes]], gigabytes: float, is_random: bool) -> None:
+        sizes = {resource: statistics.mean(map(len, values)) for resource, values in samples.items()}
+        unscaled_bytes = sum(count * sizes[resource] for resource, count in footprint.OBJECTS.items())
+        super().__init__(samples, round(footprint.MEGABYTES * gigabytes * 1e9 / unscaled_bytes))
+        self.gigabytes = gigabytes
+        self.is_random = is_random
         self.leases = range(max(UPDATES_PER_BATCH, round(gigabytes * LEASES_PER_GB)))
 
-    def object_puts(self, share: float) -> Iterator[Json]:
-        """Writes this share of the objects, in random order."""
-        for number in self.random.sample(self.objects, round(share * len(self.objects))):
-            resource = RESOURCES[number % len(RESOURCES)]
-            key = f"/registry/{resource}/team-{number // 60:05}/application-{number:010}"
-            yield {"key": key.encode(), "value": self.random.randbytes(self.random.choice(OBJECT_BYTES))}
+    def value(self, parts: list[bytes]) -> bytes:
+        return self.random.randbytes(sum(map(len, parts))) if self.is_random else super().value(parts)
 
 
 class Run:
@@ -71,8 +74,9 @@ class Run:
         self.report = report
         self.client = self.connect()
         self.batches = self.write_batches()
-        # How far the log has grown after each snapshot. A wiped member can cause a new one.
-        self.log_shares: dict[pathlib.Path, float] = {}
+        # The bytes that the workload had put at the newest snapshot, and that snapshot's cost per byte of its cycle.
+        self.cycle_start = 0
+        self.snapshot_seconds_per_byte = 0.0
 
     def connect(self) -> Client:
         client = Client(self.cluster.clients[NODE], self.tls.credentials())
@@ -83,10 +87,10 @@ class Run:
         """Writes all objects, then rewrites them period by period. Yields the number of periods that have ended."""
         for period, share in enumerate(itertools.chain([1], itertools.repeat(REWRITTEN_PER_PERIOD))):
             revision = self.client.revision()
-            puts = self.workload.object_puts(share)
-            while batch := list(itertools.islice(puts, PUTS_PER_SAMPLE)):
+            puts = self.workload.objects(share)
+            for first in puts:
+                self.client.fill(itertools.chain([first], itertools.islice(puts, PUTS_PER_SAMPLE - 1)))
                 yield period
-                self.client.fill(iter(batch), PUTS_PER_TRANSACTION)
             self.client.send("kv/compaction", revision=revision, physical=True).result()
 
     def fill(self) -> None:
@@ -104,33 +108,58 @@ class Run:
 
     def write_until_snapshot(self) -> None:
         previous = self.cluster.newest_snapshot(NODE)
+        cpu_before = self.cluster.thread_cpu_seconds(NODE, "raft-snapshot")
         while self.cluster.newest_snapshot(NODE) == previous:
             next(self.batches)
+        self.cycle_start = self.workload.bytes_put
+        if cycle_bytes := self.cycle_bytes():
+            cpu = self.cluster.thread_cpu_seconds(NODE, "raft-snapshot") - cpu_before
+            self.snapshot_seconds_per_byte = cpu / cycle_bytes
 
-    def write_towards_snapshot(self, share: float) -> None:
-        """kvd takes a snapshot when its log has grown by the size of the previous one. Writes up to this share of that.
-
-        etcd's snapshot files hold no keys, so it gets no writes.
-        """
+    def cycle_bytes(self) -> int:
+        """By how much kvd's log grows between two snapshots. 0 for etcd, whose snapshot files hold no keys."""
         snapshot = self.cluster.newest_snapshot(NODE)
         assert snapshot is not None
-        share_before = self.log_shares.get(snapshot, 0)
-        self.log_shares[snapshot] = share
-        size = (share - share_before) * snapshot.stat().st_size
-        for _ in range(int(size / MEAN_OBJECT_BYTES / PUTS_PER_SAMPLE)):
+        with snapshot.open("rb") as file:
+            if file.read(8) != b"RAFTSNAP":
+                return 0
+            file.seek(-TRAILER_BYTES, os.SEEK_END)
+            uncompressed = int.from_bytes(file.read(8), "little")
+        return max(MIN_CYCLE_BYTES, snapshot.stat().st_size, uncompressed // MAX_COMPRESSION_CREDIT)
+
+    def write_towards_snapshot(self, share: float) -> None:
+        """Writes up to this share of the cycle, so etcd gets no writes."""
+        snapshot = self.cluster.newest_snapshot(NODE)
+        cycle_bytes = self.cycle_bytes()
+        while self.workload.bytes_put - self.cycle_start < share * cycle_bytes:
             next(self.batches)
         self.cluster.settle()
+        if cycle_bytes and self.cluster.newest_snapshot(NODE) != snapshot:
+            raise Failure(f"the node took a snapshot before {share:.0%} of its cycle")
 
-    def restart(self, when: str) -> None:
+    def time_updates(self) -> None:
+        """Times updates like the API server's, and adds their share of the next snapshot."""
+        bytes_before = self.workload.bytes_put
+        cpu_before = self.cluster.cpu_seconds()
+        count = min(TIMED_UPDATES, self.workload.writes_per_period)
+        puts = itertools.islice(self.workload.period(), count)
+        while batch := list(itertools.islice(puts, CALLERS)):
+            self.client.update(batch)
+        cpu = self.cluster.cpu_seconds() - cpu_before
+        snapshot_cpu = (self.workload.bytes_put - bytes_before) * self.snapshot_seconds_per_byte
+        self.report("CPU time per update, with snapshots", (cpu + snapshot_cpu) / count, "seconds")
+
+    def restart(self, when: str, cgroup: pathlib.Path | None = None) -> None:
         revision = self.client.revision()
         self.client.channel.close()
         self.kill_and_evict(NODE)
         began = time.monotonic()
-        self.cluster.start_node(NODE)
+        self.cluster.start_node(NODE, cgroup)
         self.cluster.until("the node serves", lambda: self.revision_at(NODE) >= revision, POLL_SECONDS)
         self.report(f"restart {when}: time, cold cache", time.monotonic() - began, "seconds")
-        self.report(f"restart {when}: bytes read", self.cluster.io_bytes(NODE, "read_bytes"), "bytes")
-        self.report(f"restart {when}: peak RSS", self.cluster.memory_bytes(NODE, "VmHWM"), "bytes")
+        if cgroup is None:
+            self.report(f"restart {when}: bytes read", self.cluster.io_bytes(NODE, "read_bytes"), "bytes")
+            self.report(f"restart {when}: peak RSS", self.cluster.memory_bytes(NODE, "VmHWM"), "bytes")
         self.cluster.settle()
         self.client = self.connect()
 
@@ -139,28 +168,42 @@ class Run:
             began = time.monotonic()
             pods = self.client.read_pages(b"/registry/pods", self.client.revision())
             self.report("paged list of all Pods", time.monotonic() - began, "seconds")
-        if pods != self.workload.pods:
-            raise Failure(f"the list has {pods} Pods, expected {self.workload.pods}")
+        if pods != self.workload.counts["pods"]:
+            raise Failure(f"the list has {pods} Pods, expected {self.workload.counts['pods']}")
 
-    def add_wiped_member(self) -> None:
+    @contextlib.contextmanager
+    def learner(self) -> Iterator[None]:
+        """Adds a member with an empty directory, which the caller starts, and removes it afterwards."""
         cluster = self.cluster
         cluster.clients[LEARNER] = free_address()
         cluster.http[LEARNER] = free_address()
         cluster.peers[LEARNER] = f"{cluster.scheme}://{free_address()}"
-        cluster.call(NODE, "cluster/member/add", {"peerURLs": [cluster.peers[LEARNER]], "isLearner": True})
-        cluster.flags = [*cluster.flags, "--initial-cluster-state=existing"]
+        request = {"peerURLs": [cluster.peers[LEARNER]], "isLearner": True}
+        member = cluster.call(NODE, "cluster/member/add", request)["member"]
+        yield
+        kill(cluster.running.pop(LEARNER))
+        cluster.call(NODE, "cluster/member/remove", {"ID": member["ID"]})
+        shutil.rmtree(cluster.data / LEARNER)
+
+    def wiped_member(self) -> None:
         with self.lease_updates("a wiped member's catch-up"):
             self.catch_up("of a wiped member")
-        cluster.settle()
+        self.cluster.settle()
+
+    def wiped_member_on_slow_disks(self) -> None:
+        with slow_disk(self.cluster.data) as leader, slow_disk(self.cluster.data) as learner:
+            self.evict(NODE)
+            leader.write_text(str(self.cluster.running[NODE].pid))
+            with self.lease_updates(f"a wiped member's catch-up, {SLOW}"):
+                self.catch_up(f"of a wiped member, {SLOW}", learner)
 
     def outage(self) -> None:
         self.kill_and_evict(LEARNER)
         with self.lease_updates("an outage and its catch-up"):
             time.sleep(OUTAGE_SECONDS)
             self.catch_up(f"after a {OUTAGE_SECONDS} s outage")
-        kill(self.cluster.running.pop(LEARNER))
 
-    def catch_up(self, what: str) -> None:
+    def catch_up(self, what: str, cgroup: pathlib.Path | None = None) -> None:
         """Starts the learner, and waits until it lags by less than one polling interval."""
 
         def has_caught_up() -> bool:
@@ -169,7 +212,7 @@ class Run:
             return self.revision_at(LEARNER) >= revision
 
         began = time.monotonic()
-        self.cluster.start_node(LEARNER)
+        self.cluster.start_node(LEARNER, cgroup)
         self.cluster.until("the learner catches up", has_caught_up)
         self.report(f"catch-up time {what}", time.monotonic() - began, "seconds")
         received = self.cluster.metric(LEARNER, "etcd_network_peer_received_bytes_total")
@@ -185,8 +228,11 @@ class Run:
     def kill_and_evict(self, name: str) -> None:
         """Kills a member and drops its files from the page cache, as a power failure would."""
         kill(self.cluster.running.pop(name))
+        self.evict(name)
+
+    def evict(self, name: str) -> None:
         for path in filter(pathlib.Path.is_file, (self.cluster.data / name).rglob("*")):
-            with path.open("rb") as file:
+            with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
                 # The kernel does not drop dirty pages.
                 os.fsync(file)
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
@@ -217,24 +263,37 @@ def disk_usage(directory: pathlib.Path) -> int:
     return total
 
 
-def measure(root: pathlib.Path, store: Store, tls: Certificates, gigabytes: float, report: Report) -> None:
-    quota = f"--quota-backend-bytes={round((8 + 4 * gigabytes) * 1e9)}"
+def measure(
+    root: pathlib.Path, store: Store, tls: Certificates, workload: Workload, has_slow_disk: bool, report: Report
+) -> None:
+    quota = f"--quota-backend-bytes={round((8 + 4 * workload.gigabytes) * 1e9)}"
     # etcd keeps its entries in memory until a snapshot, and those of the bulk writes are large.
     cluster = Cluster(root, store, [quota, "--snapshot-count=100"], size=1, tls=tls, http_port=True)
     cluster.timeout = STEP_TIMEOUT
     try:
         with cluster:
-            run = Run(cluster, tls, Workload(gigabytes), report)
+            run = Run(cluster, tls, workload, report)
             run.fill()
             run.write_until_snapshot()
-            # kubeadm's value.
+            # kubeadm's snapshot count.
             cluster.flags = [quota, "--snapshot-count=10000"]
             run.restart("right after a snapshot")
-            run.write_towards_snapshot(0.45)
-            run.list_pods()
-            run.add_wiped_member()
-            run.outage()
+            run.time_updates()
             run.write_towards_snapshot(0.9)
             run.restart("just before a snapshot")
+            if has_slow_disk:
+                with slow_disk(cluster.data) as cgroup:
+                    run.restart(f"just before a snapshot, {SLOW}", cgroup)
+            if run.cycle_bytes():
+                run.write_until_snapshot()
+            run.write_towards_snapshot(0.45)
+            run.list_pods()
+            cluster.flags = [*cluster.flags, "--initial-cluster-state=existing"]
+            with run.learner():
+                run.wiped_member()
+                run.outage()
+            if has_slow_disk:
+                with run.learner():
+                    run.wiped_member_on_slow_disks()
     except grpc.RpcError as error:
         raise Failure(f"a request to {store.name} failed: {error}") from error

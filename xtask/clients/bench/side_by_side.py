@@ -9,6 +9,7 @@ import collections
 import contextlib
 import dataclasses
 import functools
+import itertools
 import json
 import math
 import os
@@ -34,6 +35,7 @@ from bench.cluster import (
     kill,
 )
 from bench.objects import encode_samples
+from bench.slow_disk import slow_disk
 from harness.json_client import Failure
 
 WARM_UP = 0.5
@@ -309,13 +311,17 @@ class Bench:
                 self.add("events per second for 1,000 watchers", name, result["per_second"], figure)
                 self.add("CPU time per watch event", name, cost)
 
+    def samples(self) -> dict[str, list[bytes]]:
+        """Returns objects as a real API server stores them."""
+        with Cluster(self.root, self.stores[-1], size=1, tls=self.tls) as cluster:
+            return encode_samples(ApiServer(self.options.api_server, cluster, self.tls))
+
     def footprint(self) -> None:
         # Most rows run without grpcio.
         from bench.footprint import Workload, measure
 
         kvd = self.stores[-1]
-        with Cluster(self.root, kvd, size=1, tls=self.tls) as cluster:
-            samples = encode_samples(ApiServer(self.options.api_server, cluster, self.tls))
+        samples = self.samples()
         setups = [(store, False) for store in self.stores] + [(kvd, True)]
         for number in range(self.options.rounds):
             for store, backup in reversed(setups) if number % 2 else setups:
@@ -354,16 +360,28 @@ class Bench:
 
     def large(self) -> None:
         # Most rows run without grpcio.
-        from bench.large_store import measure
+        from bench.large_store import Workload, measure
 
         size = self.options.gigabytes
+        samples = self.samples()
+        has_slow_disk = self.can_limit_disk()
 
-        def report(store: Store, title: str, value: float, unit: str) -> None:
-            self.add(f"{size:g} GB: {title}", store.name, value, duration if unit == "seconds" else megabytes)
+        def report(store: Store, values: str, title: str, value: float, unit: str) -> None:
+            form = duration if unit == "seconds" else megabytes
+            self.add(f"{size:g} GB, {values} values: {title}", store.name, value, form)
 
-        for number in range(self.options.rounds):
+        for values, number in itertools.product(self.options.values, range(self.options.rounds)):
             for store in reversed(self.stores) if number % 2 else self.stores:
-                measure(self.root, store, self.tls, size, functools.partial(report, store))
+                workload = Workload(samples, size, is_random=values == "random")
+                measure(self.root, store, self.tls, workload, has_slow_disk, functools.partial(report, store, values))
+
+    def can_limit_disk(self) -> bool:
+        try:
+            with slow_disk(self.root):
+                return True
+        except OSError as error:
+            self.notes.append(f"The slow disk was SKIPPED. It needs root, and TMPDIR on a block device: {error}")
+            return False
 
 
 ROWS = {
@@ -440,6 +458,7 @@ def main() -> int:
     for number in "rounds", "seconds", "megabytes":
         parser.add_argument(f"--{number}", type=int, required=True)
     parser.add_argument("--gigabytes", type=float, required=True)
+    parser.add_argument("--values", nargs="+", choices=("kubernetes", "random"), required=True)
     parser.add_argument("--keys", type=int, nargs="+", required=True)
     options = parser.parse_args()
     # Child processes only call exec, so gRPC need not prepare for a fork.

@@ -18,13 +18,25 @@ use crate::{build, command, workspace};
 pub(super) const LOCAL_CLUSTER_OPTIONS: [&str; 4] = ["callers", "connections", "json", "dir"];
 
 /// The options that apply to the `--etcd` comparison, but not to `--distance` or `--turns`.
-const ETCD_OPTIONS: [&str; 10] =
-    ["seconds", "rows", "megabytes", "gigabytes", "keys", "loads", "rounds", "kvd_only", "no_noise", "svg"];
+const ETCD_OPTIONS: [&str; 11] = [
+    "seconds",
+    "rows",
+    "megabytes",
+    "gigabytes",
+    "values",
+    "keys",
+    "loads",
+    "rounds",
+    "kvd_only",
+    "no_noise",
+    "svg",
+];
 
 const DEFAULT_SECONDS: u32 = 10;
 const DEFAULT_ROUNDS: u32 = 3;
 const DEFAULT_MEGABYTES: u32 = 600;
 const DEFAULT_GIGABYTES: f64 = 1.0;
+const VALUE_KINDS: [&str; 2] = ["kubernetes", "random"];
 
 /// The default workloads for the `minimal` row. The list is short because each workload takes a minute, and another
 /// minute if it is repeated while a second, "noisy" client loads the cluster.
@@ -66,6 +78,10 @@ pub(super) struct GrpcArgs {
     /// Store size for the "large" row, which needs four times as much memory [default: 1]
     #[arg(long, requires = "etcd", requires = "rows", value_parser = positive_number)]
     gigabytes: Option<f64>,
+    /// Kinds of values for the "large" row
+    #[arg(long, value_name = "KIND,…", value_delimiter = ',', requires = "etcd")]
+    #[arg(value_parser = VALUE_KINDS, default_values = VALUE_KINDS)]
+    values: Vec<String>,
     /// Store sizes for the "calls" row
     #[arg(long, value_name = "N,…", value_delimiter = ',', requires = "etcd", default_values_t = [1000, 200_000])]
     #[arg(value_parser = clap::value_parser!(u32).range(1000..))]
@@ -243,8 +259,9 @@ fn side_by_side_command(
     script.args(values.map(|value| value.get_name().to_owned()));
     script.arg(format!("--megabytes={}", args.megabytes.unwrap_or(DEFAULT_MEGABYTES)));
     script.arg(format!("--gigabytes={}", args.gigabytes.unwrap_or(DEFAULT_GIGABYTES)));
+    script.arg("--values").args(&args.values);
     script.arg("--keys").args(args.keys.iter().map(u32::to_string));
-    if rows.contains(&Row::Kubernetes) || rows.contains(&Row::Footprint) {
+    if rows.iter().any(|row| matches!(row, Row::Kubernetes | Row::Footprint | Row::Large)) {
         let server = tools.api_server()?;
         versions.push(format!("Kubernetes {}", version(Command::new(&server).arg("--version"))?));
         script.arg("--api-server").arg(server);

@@ -34,7 +34,7 @@ impl Tools {
     pub(super) fn api_server(&self) -> Result<PathBuf> {
         self.install(&["bench", "kubernetes"])?;
         let advice = "installing kube-apiserver needs micromamba: \
-                      install micromamba, or leave `kubernetes` and `footprint` out of --rows";
+                      install micromamba, or leave `kubernetes`, `footprint` and `large` out of --rows";
         self.require_installed("kubernetes", advice).map(|directory| directory.join("bin/kube-apiserver"))
     }
 
