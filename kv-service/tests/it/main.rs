@@ -8,6 +8,7 @@ mod browser;
 mod browsing;
 mod certificates;
 mod cluster;
+mod compressed_snapshots;
 mod configuration;
 mod continuous_backup;
 mod directory;

@@ -1,5 +1,6 @@
 //! Upgrades an application to a version with a new command, new fields and a new rule.
 
+mod compression;
 mod under_load;
 
 use std::assert_matches;

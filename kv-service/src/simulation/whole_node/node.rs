@@ -332,6 +332,7 @@ impl Node {
         }
         for _ in 0..mem::take(&mut disk.snapshot_loads) {
             ledger.snapshot_loads[self.number] += 1;
+            disk.check_snapshot_format(ledger);
             if handle.get().is_some_and(|handle| handle.observe().borrow().leader.is_some()) {
                 ledger.count("installed snapshots");
             }
@@ -365,6 +366,19 @@ impl Disk {
     fn record(&mut self, block: &Block) {
         let indexes = (block.first_index().0..=block.last_index().0).map(LogIndex);
         self.entries.extend(indexes.map(|index| (index, block.slice(index, index))));
+    }
+
+    /// Release 0.1.10 must be able to read a snapshot until the cluster version rises.
+    fn check_snapshot_format(&self, ledger: &Ledger) {
+        let Some((_, snapshots)) = &self.open else { return };
+        let Some(SnapshotInfo { meta, length, .. }) = snapshots.latest() else { return };
+        let version = meta.configuration.map_or(0, |members| members.cluster_version());
+        require!(
+            ledger,
+            version >= crate::store::VERSION_8 || length > snapshots.uncompressed_bytes(),
+            "FormatFollowsVersion",
+            "a snapshot of cluster version {version} is compressed"
+        );
     }
 
     /// Runs the queued disk I/O. If `run_background` is set, also runs non-urgent background work.

@@ -168,12 +168,21 @@ async fn a_watch_and_a_scan_name_the_writer_and_an_expiry() {
     exported.succeeds();
 }
 
-/// The fixture has snapshot format 7. Its key was written by a user who has been deleted since.
 #[tokio::test]
 async fn stamps_survive_in_the_data_and_in_each_kind_of_backup() {
+    check_fixture("format-7").await;
+}
+
+#[tokio::test]
+async fn a_data_directory_with_compressed_snapshots_opens() {
+    check_fixture("compressed").await;
+}
+
+/// Each fixture has snapshot format 7. Its key was written by a user who has been deleted since.
+async fn check_fixture(name: &str) {
     let mut site = Site { nodes: Vec::new(), dir: tempfile::tempdir().unwrap(), has_fake_clock: false };
     let mut tar = site.command(Command::new("tar"), "--strip-components=1 -xzf");
-    tar.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/stamps/format-7.tar.gz"));
+    tar.arg(format!("{}/tests/fixtures/stamps/{name}.tar.gz", env!("CARGO_MANIFEST_DIR")));
     run(tar).await.succeeds();
     let converted = site.kvd("snapshot convert backup.kvd again.db --to etcd").await.succeeds();
     assert!(converted.out.contains("the time and the user of each change"), "{converted:?}");
