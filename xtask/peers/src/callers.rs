@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -28,27 +29,38 @@ pub(crate) trait Cluster: Send + Sync + 'static {
     async fn stop(self);
 }
 
-/// The completed writes and their latencies.
+/// The completed writes and their costs.
 #[derive(Default)]
 struct Writes {
     tally: Tally,
     /// In microseconds.
     latencies: Vec<f64>,
+    cpu_time: Duration,
 }
 
 impl Writes {
     fn add(&mut self, mut other: Self) {
         self.tally.add(other.tally);
         self.latencies.append(&mut other.latencies);
+        self.cpu_time += other.cpu_time;
     }
 }
 
 /// tokio's default: one worker thread per core.
-pub(crate) fn workers() -> usize {
+pub(crate) fn default_workers() -> usize {
     std::thread::available_parallelism().map_or(1, NonZero::get)
 }
 
-pub(crate) fn measure<C, F>(start: impl Fn() -> F, callers: usize, duration: Duration) -> Sample
+fn process_cpu_time() -> Duration {
+    clock_gettime(ClockId::ProcessCPUTime).try_into().expect("CPU time is not negative")
+}
+
+pub(crate) fn measure<C, F>(
+    start: impl Fn() -> F,
+    workers: usize,
+    callers: usize,
+    duration: Duration,
+) -> Sample
 where
     C: Cluster,
     F: Future<Output = C>,
@@ -57,7 +69,7 @@ where
     let mut spent = Duration::ZERO;
     while spent < duration {
         // Use a fresh runtime for each cluster, so that the previous cluster's tasks and cleanup cannot skew the result.
-        let runtime = Builder::new_multi_thread().worker_threads(workers()).enable_all().build();
+        let runtime = Builder::new_multi_thread().worker_threads(workers).enable_all().build();
         let (writes, took) = runtime.expect("the system can start threads").block_on(async {
             let run = async { load(start().await, callers, duration - spent).await };
             timeout(duration + PATIENCE, run).await.expect("each node applies all commands in time")
@@ -66,7 +78,8 @@ where
         spent += took;
     }
     let writes_per_second = all.tally.commands as f64 / spent.as_secs_f64();
-    Sample { writes_per_second, latency: median(all.latencies) }
+    let cpu_time = all.cpu_time.as_secs_f64() * 1e6 / all.tally.commands as f64;
+    Sample { writes_per_second, latency: median(all.latencies), cpu_time: Some(cpu_time) }
 }
 
 /// Writes until `duration` elapses or the log is full, then verifies and stops the nodes.
@@ -80,6 +93,7 @@ async fn load<C: Cluster>(cluster: C, callers: usize, duration: Duration) -> (Wr
     let is_over = Arc::new(AtomicBool::new(false));
     let alarm = Arc::clone(&is_over);
     let began = Instant::now();
+    let cpu_time_before = process_cpu_time();
     tokio::spawn(async move {
         sleep(duration).await;
         alarm.store(true, Ordering::Relaxed);
@@ -90,8 +104,9 @@ async fn load<C: Cluster>(cluster: C, callers: usize, duration: Duration) -> (Wr
     }
     let results = tasks.join_all().await;
     let took = began.elapsed();
+    let cpu_time = process_cpu_time() - cpu_time_before;
 
-    let mut writes = Writes::default();
+    let mut writes = Writes { cpu_time, ..Writes::default() };
     results.into_iter().for_each(|result| writes.add(result));
     expected.add(writes.tally);
     let cluster = Arc::into_inner(cluster).expect("all callers have ended");

@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
+use callers::default_workers;
 use open_raft::Replication;
 use report::{Contender, Layer, Library, Row};
 
@@ -62,24 +63,28 @@ fn core_row(load: usize) -> Row {
     Row { layer: Layer::Core, load, contenders }
 }
 
-fn node_row(load: usize) -> Row {
+fn node_row(layer: Layer, workers: usize, load: usize) -> Row {
     let openraft = |replication: Replication| {
         let start = move || open_raft::Nodes::start(replication);
-        let contender = Contender::new(Library::Openraft, move |time| callers::measure(start, load, time));
+        let contender =
+            Contender::new(Library::Openraft, move |time| callers::measure(start, workers, load, time));
         contender.with_variant(replication.name())
     };
     let contenders = vec![
-        Contender::new(Library::Ours, move |time| callers::measure(ours::Nodes::start, load, time)),
+        Contender::new(Library::Ours, move |time| callers::measure(ours::Nodes::start, workers, load, time)),
         openraft(Replication::Sequential),
         openraft(Replication::Pipelined),
-        Contender::new(Library::RaftRs, move |time| callers::measure(raft_rs::Nodes::start, load, time)),
+        Contender::new(Library::RaftRs, move |time| {
+            callers::measure(raft_rs::Nodes::start, workers, load, time)
+        }),
     ];
-    Row { layer: Layer::Node, load, contenders }
+    Row { layer, load, contenders }
 }
 
 fn replica_row(load: usize, directory: &Path) -> Row {
     let directory = directory.to_owned();
-    let measure = move |time| callers::measure(|| ours::Replicas::start(&directory), load, time);
+    let measure =
+        move |time| callers::measure(|| ours::Replicas::start(&directory), default_workers(), load, time);
     Row { layer: Layer::Replica, load, contenders: vec![Contender::new(Library::Ours, measure)] }
 }
 
@@ -103,7 +108,8 @@ fn main() -> ExitCode {
     };
     let mut rows = Vec::new();
     rows.extend(LOADS.map(core_row));
-    rows.extend(LOADS.map(node_row));
+    rows.extend(LOADS.map(|load| node_row(Layer::Node, default_workers(), load)));
+    rows.extend(LOADS.map(|load| node_row(Layer::NodeOnOneWorker, 1, load)));
     rows.extend(LOADS.map(|load| replica_row(load, &arguments.directory)));
     for row in &mut rows {
         row.select(&arguments.filter);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::callers::workers;
+use crate::callers::default_workers;
 use crate::workload::{COMMAND_BYTES, MAX_LOG, Sample, median};
 
 const LOCK_FILE: &str = include_str!("../Cargo.lock");
@@ -21,6 +21,9 @@ pub(crate) enum Library {
 pub(crate) enum Layer {
     Core,
     Node,
+    /// On several worker threads, scheduling decides the batch sizes, so results vary. One thread shows the cost of the
+    /// library itself.
+    NodeOnOneWorker,
     Replica,
 }
 
@@ -28,6 +31,7 @@ pub(crate) enum Layer {
 enum Figure {
     Writes,
     Latency,
+    CpuTime,
 }
 
 /// A library in one setup.
@@ -46,11 +50,20 @@ pub(crate) struct Row {
     pub(crate) contenders: Vec<Contender>,
 }
 
+impl Layer {
+    const fn figures(self) -> &'static [Figure] {
+        match self {
+            Self::Core | Self::Node | Self::Replica => &[Figure::Writes, Figure::Latency],
+            Self::NodeOnOneWorker => &[Figure::CpuTime],
+        }
+    }
+}
+
 impl Figure {
     fn better(self, one: f64, other: f64) -> f64 {
         match self {
             Self::Writes => one.max(other),
-            Self::Latency => one.min(other),
+            Self::Latency | Self::CpuTime => one.min(other),
         }
     }
 
@@ -58,7 +71,7 @@ impl Figure {
     fn ratio(self, ours: f64, peer: f64) -> f64 {
         match self {
             Self::Writes => ours / peer,
-            Self::Latency => peer / ours,
+            Self::Latency | Self::CpuTime => peer / ours,
         }
     }
 
@@ -66,6 +79,7 @@ impl Figure {
         match self {
             Self::Writes => "writes/s",
             Self::Latency => "median latency",
+            Self::CpuTime => "CPU time per write",
         }
     }
 
@@ -73,6 +87,7 @@ impl Figure {
         match self {
             Self::Writes => grouped(value),
             Self::Latency => format!("{value:.1} µs"),
+            Self::CpuTime => format!("{value:.2} µs"),
         }
     }
 }
@@ -94,6 +109,7 @@ impl Contender {
         let value = |sample: &Sample| match figure {
             Figure::Writes => Some(sample.writes_per_second),
             Figure::Latency => sample.latency,
+            Figure::CpuTime => sample.cpu_time,
         };
         self.samples.iter().filter_map(value).collect()
     }
@@ -102,6 +118,7 @@ impl Contender {
         let layer = match layer {
             Layer::Core => "core",
             Layer::Node => "node",
+            Layer::NodeOnOneWorker => "one-worker",
             Layer::Replica => "replica",
         };
         let library = match self.library {
@@ -128,6 +145,7 @@ impl Row {
         match self.layer {
             Layer::Core => format!("core, {load} command{plural} per round"),
             Layer::Node => format!("node, {load} caller{plural}"),
+            Layer::NodeOnOneWorker => format!("node on one worker thread, {load} caller{plural}"),
             Layer::Replica => format!("`Replica`, TCP and synced log, {load} caller{plural}"),
         }
     }
@@ -172,7 +190,7 @@ fn version(package: &str) -> &'static str {
 
 /// Prints each contender's throughput range to stderr, because stdout is reserved for the Markdown report.
 pub(crate) fn print_ranges(rows: &[Row]) {
-    eprintln!("\n{:<32}{:>12}{:>12}{:>12}", "writes/s", "slowest", "median", "fastest");
+    eprintln!("\n{:<36}{:>12}{:>12}{:>12}", "writes/s", "slowest", "median", "fastest");
     for row in rows {
         for contender in &row.contenders {
             let rates = contender.values(Figure::Writes);
@@ -180,7 +198,7 @@ pub(crate) fn print_ranges(rows: &[Row]) {
             let fastest = rates.iter().copied().reduce(f64::max);
             let cells = [slowest, median(rates), fastest].into_iter().flatten();
             let cells: String = cells.map(|rate| format!("{:>12}", grouped(rate))).collect();
-            eprintln!("{:<32}{cells}", contender.name(row.layer, row.load));
+            eprintln!("{:<36}{cells}", contender.name(row.layer, row.load));
         }
     }
     eprintln!();
@@ -190,14 +208,14 @@ pub(crate) fn print_table(rows: &[Row]) {
     println!("| three nodes | this library | openraft | raft-rs | ratio to the faster peer |");
     println!("|---|--:|--:|--:|--:|");
     for row in rows {
-        for line in [Figure::Writes, Figure::Latency].into_iter().filter_map(|figure| row.line(figure)) {
+        for line in row.layer.figures().iter().filter_map(|figure| row.line(*figure)) {
             println!("{line}");
         }
     }
 }
 
 pub(crate) fn print_method(turns: u32, turn: Duration) {
-    let workers = workers();
+    let workers = default_workers();
     let longest_log = grouped(MAX_LOG as f64);
     println!(
         "
@@ -208,6 +226,7 @@ applied exactly the written commands. All libraries share one process, in which 
 * Core: one thread without a runtime. openraft has no public core without I/O.
 * Node: tokio with {workers} worker threads. Each caller is a task that awaits its write on the leader. The time ends with
   the last reply.
+* Node on one worker thread: the same, measured by the CPU time of the whole process, callers included.
 * Cores and nodes keep their logs in memory, pass messages without encoding them, and take no snapshots.
   A new cluster starts after {longest_log} commands.
 * openraft has the batch sizes of its own benchmark. The better of sequential and pipelined appends counts.

@@ -40,5 +40,5 @@ pub(crate) fn measure<C: Cluster>(batch: usize, duration: Duration) -> Sample {
         spent += began.elapsed();
         commands += proposed.commands;
     }
-    Sample { writes_per_second: commands as f64 / spent.as_secs_f64(), latency: None }
+    Sample { writes_per_second: commands as f64 / spent.as_secs_f64(), latency: None, cpu_time: None }
 }

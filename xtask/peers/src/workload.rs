@@ -59,6 +59,8 @@ pub(crate) struct Sample {
     pub(crate) writes_per_second: f64,
     /// Median latency in microseconds. Only measured in single-caller runs.
     pub(crate) latency: Option<f64>,
+    /// The process's CPU time per write, in microseconds. Only measured on a runtime.
+    pub(crate) cpu_time: Option<f64>,
 }
 
 pub(crate) fn median(mut values: Vec<f64>) -> Option<f64> {
