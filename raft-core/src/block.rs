@@ -300,16 +300,21 @@ impl Block {
     /// # Panics
     /// Panics if the range is empty, or not inside the block.
     #[must_use]
+    #[inline]
     pub fn slice(&self, from: LogIndex, through: LogIndex) -> Self {
+        if from == self.first_index() && through == self.last_index() {
+            return self.clone();
+        }
+        self.part(from, through)
+    }
+
+    fn part(&self, from: LogIndex, through: LogIndex) -> Self {
         let first = self.first_index();
         assert!(
             first <= from && from <= through && through <= self.last_index(),
             "slice {from}..={through} is out of range for block {first}..={}",
             self.last_index()
         );
-        if from == first && through == self.last_index() {
-            return self.clone();
-        }
         let rows = (from.since(first) as usize)..(through.since(first) as usize + 1);
         let bytes_of =
             |rows: &[u8]| rows.as_chunks().0.iter().map(|row| Row::read(row).length as usize).sum::<usize>();

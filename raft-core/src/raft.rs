@@ -71,6 +71,8 @@ pub struct Raft {
 
 impl Raft {
     /// Processes one input. Does nothing if the node has halted.
+    // Most callers pass a known variant, so inlining removes the dispatch and a copy of the input.
+    #[inline(always)]
     pub fn step(&mut self, now: Time, input: Input) {
         if !self.advance_to(now) {
             return;
@@ -339,11 +341,11 @@ impl Raft {
 
     fn on_durable(&mut self, id: WriteId) {
         let server = &mut self.server;
-        let was_storing_vote = !server.vote_is_durable();
+        let awaits_own_vote = matches!(self.role, Role::Candidate(_)) && !server.vote_is_durable();
         if !server.writes.complete(id, server.now) {
             return;
         }
-        if was_storing_vote && server.vote_is_durable() && matches!(self.role, Role::Candidate(_)) {
+        if awaits_own_vote && server.vote_is_durable() {
             server.await_votes();
         }
         if server.corruption.complete_fills(|id| server.writes.is_durable(id)) {
@@ -351,7 +353,7 @@ impl Raft {
         }
         let server = &mut self.server;
         let current_term = server.hard_state.current_term;
-        for (to, message) in server.held.release(current_term, |id| server.writes.is_durable(id)) {
+        while let Some((to, message)) = server.held.release(current_term, |id| server.writes.is_durable(id)) {
             server.send(to, message);
         }
         self.count_own_vote();

@@ -32,7 +32,7 @@ impl Quorum {
     /// Whether `id` is in `incoming` or in `outgoing`.
     #[must_use]
     pub fn contains(&self, id: NodeId) -> bool {
-        self.incoming.binary_search(&id).is_ok() || self.outgoing.binary_search(&id).is_ok()
+        self.incoming.iter().chain(&self.outgoing).any(|voter| *voter == id)
     }
 
     /// Returns the union of both voter sets, sorted by id.
@@ -55,19 +55,15 @@ impl Quorum {
     /// For example, if the values are match indexes, the result is the last entry that a quorum has stored.
     /// Without any voters, the result is the default value.
     pub fn reached<T: Ord + Copy + Default>(&self, mut value: impl FnMut(NodeId) -> T) -> T {
-        let mut majority = |voters: &[NodeId]| {
-            if voters.is_empty() {
-                return None;
-            }
+        let mut median = |voters: &[NodeId]| {
             let mut values = SmallVec::<T, 9>::new();
-            for &voter in voters {
-                values.push(value(voter));
-            }
+            values.extend(voters.iter().map(|voter| value(*voter)));
             values.sort_unstable();
             // The values are in ascending order. So at least n/2 + 1 of the n voters, a majority, have
             // reached the value at position (n-1)/2.
             values.get((values.len() - 1) / 2).copied()
         };
+        let mut majority = |voters: &[NodeId]| if voters.is_empty() { None } else { median(voters) };
         match (majority(&self.incoming), majority(&self.outgoing)) {
             (Some(incoming), Some(outgoing)) => incoming.min(outgoing),
             (Some(only), None) | (None, Some(only)) => only,

@@ -250,7 +250,7 @@ impl Raft {
 
     /// Counts a candidate's vote for itself as soon as the vote is durable.
     pub(super) fn count_own_vote(&mut self) {
-        if self.server.vote_is_durable() {
+        if self.role.campaign().is_some() && self.server.vote_is_durable() {
             self.count_vote(self.server.id, false, true);
         }
     }

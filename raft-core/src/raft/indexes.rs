@@ -23,21 +23,25 @@ impl Indexes {
         }
     }
 
+    #[inline]
     pub(super) fn assert_valid_after(self, before: Self) {
-        assert_eq!(self.violation(before), None, "{before:?}, then {self:?}");
+        if let Some(violation) = self.violation(before) {
+            // Formatting borrows its arguments. Copies keep the indexes in registers while there is no violation.
+            panic!("{violation}: {:?}, then {:?}", { before }, { self });
+        }
     }
 
     fn violation(self, before: Self) -> Option<&'static str> {
         // There is one exception. If the log has lost entries, an on-disk state machine can be ahead of the log at
         // startup. Its applied index then stays unchanged until the log catches up.
-        let waits_for_log = self.applied == before.applied && before.applied > before.commit;
+        let waits_for_log = || self.applied == before.applied && before.applied > before.commit;
         if self.commit < before.commit {
             Some("the commit index decreased")
         } else if self.commit > self.last {
             Some("the commit index is past the log end")
         } else if self.applied < before.applied {
             Some("the applied index decreased")
-        } else if self.applied > self.last && !waits_for_log {
+        } else if self.applied > self.last && !waits_for_log() {
             Some("the applied index is past the log end")
         } else {
             None

@@ -172,10 +172,10 @@ impl Leader {
     /// Schedules a `Committed` message for followers that do not know the newest commit index.
     /// If no new entry follows, these followers would otherwise learn of the commit only at a heartbeat.
     fn schedule_announcement(&mut self, server: &Server) {
-        let at = server.now + server.options.heartbeat_interval / ANNOUNCE_DELAY_DIVISOR;
-        match self.progress.iter().any(|(_, progress)| progress.lacks_commit()) {
-            true => drop(self.announce_at.get_or_insert(at)),
-            false => self.announce_at = None,
+        if !self.progress.iter().any(|(_, progress)| progress.lacks_commit()) {
+            self.announce_at = None;
+        } else if self.announce_at.is_none() {
+            self.announce_at = Some(server.now + server.options.heartbeat_interval / ANNOUNCE_DELAY_DIVISOR);
         }
     }
 
@@ -232,6 +232,9 @@ impl Leader {
 
     /// Whether a quorum of voters is reachable, but those with free disk space do not form a quorum.
     pub(super) fn quorum_lacks_space(&self, server: &Server) -> bool {
+        if !server.disk_is_full && !self.progress.iter().any(|(_, peer)| peer.disk_is_full) {
+            return false;
+        }
         let Some(members) = server.configuration() else { return false };
         let is_active = |id| self.progress.get(id).map_or(id == server.id, |peer| peer.is_active(server));
         let is_full = |id| self.progress.get(id).map_or(server.disk_is_full, |peer| peer.disk_is_full);

@@ -98,8 +98,13 @@ impl Advantage {
         Self { time: Duration::ZERO, wins: 0, compared_at: Time::ZERO, won_at: Time::ZERO };
 
     fn record(&mut self, now: Time, leader_latency: Duration, has_won: bool) {
+        let previous = std::mem::replace(&mut self.compared_at, now);
+        if !has_won && self.wins == 0 {
+            // The peer has no advantage to lose.
+            return;
+        }
         let max_span = if self.wins == 0 { leader_latency } else { leader_latency + MAX_GAP };
-        let span = now.saturating_since(std::mem::replace(&mut self.compared_at, now)).min(max_span);
+        let span = now.saturating_since(previous).min(max_span);
         if has_won {
             self.time = MAX_GRACE_PERIOD.min(self.time + span);
             (self.wins, self.won_at) = (self.wins.saturating_add(1), now);

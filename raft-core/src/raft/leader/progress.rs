@@ -47,6 +47,11 @@ impl Peers {
         self.0.retain(|(peer, _)| keep(*peer));
     }
 
+    /// The peer at `position` in the order of ids.
+    pub(super) fn at(&self, position: usize) -> Option<(NodeId, &Progress)> {
+        self.0.get(position).map(|(peer, progress)| (*peer, progress))
+    }
+
     pub(super) fn ids(&self) -> impl Iterator<Item = NodeId> {
         self.iter().map(|(peer, _)| peer)
     }

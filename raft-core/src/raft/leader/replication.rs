@@ -14,7 +14,7 @@
 use crate::block::{Block, Blocks};
 use crate::raft::effect::Effect;
 use crate::raft::leader::Leader;
-use crate::raft::leader::progress::{Probe, ProgressState};
+use crate::raft::leader::progress::{Probe, Progress, ProgressState};
 use crate::raft::message::{AppendEntries, AppendEntriesResponse, AppendOutcome, Message};
 use crate::raft::server::Server;
 use crate::raft::server::fetch::Fetch;
@@ -36,30 +36,27 @@ enum Next {
 impl Leader {
     /// Sends each peer as many entries as the limits on in-flight messages and bytes allow.
     pub(super) fn replicate(&mut self, server: &mut Server) {
-        let peers: smallvec::SmallVec<NodeId, 8> = self.progress.ids().collect();
-        for peer in peers {
-            loop {
-                match self.next_action(server, peer) {
-                    Next::Nothing => break,
-                    Next::Snapshot => self.send_snapshot(server, peer),
-                    Next::Fetch(from) => self.fetch_for(server, peer, from),
-                    Next::Send(prev_entry, blocks) => self.send_append(server, peer, prev_entry, blocks),
-                }
+        let mut position = 0;
+        while let Some((peer, progress)) = self.progress.at(position) {
+            match self.next_action(server, progress) {
+                Next::Nothing => position += 1,
+                Next::Snapshot => self.send_snapshot(server, peer),
+                Next::Fetch(from) => self.fetch_for(server, peer, from),
+                Next::Send(prev_entry, blocks) => self.send_append(server, peer, prev_entry, blocks),
             }
         }
     }
 
-    fn next_action(&self, server: &Server, peer: NodeId) -> Next {
-        let Some(progress) = self.progress.get(peer) else { return Next::Nothing };
+    fn next_action(&self, server: &Server, progress: &Progress) -> Next {
+        let last = server.terms.last().index;
+        let nothing_new = progress.next_index > last;
+        if nothing_new && matches!(progress.state, ProgressState::Replicate(_)) {
+            return Next::Nothing;
+        }
         let options = &server.options;
         let allowed =
             progress.may_send(server.now, options.max_inflight_messages, options.max_inflight_bytes);
         if !allowed || progress.fetching.is_some() {
-            return Next::Nothing;
-        }
-        let last = server.terms.last().index;
-        let nothing_new = progress.next_index > last;
-        if nothing_new && matches!(progress.state, ProgressState::Replicate(_)) {
             return Next::Nothing;
         }
         let prev = progress.prev_index();

@@ -43,10 +43,10 @@ impl Cache {
     /// entries up to `through` must be durable.
     pub(crate) fn evict(&mut self, limit: usize, through: LogIndex) {
         // Enforces invariant `cache`: a block is evicted only after its last entry is durable.
-        while self.bytes > limit && self.blocks.front().is_some_and(|block| block.last_index() <= through) {
-            if let Some(oldest) = self.blocks.pop_front() {
-                self.bytes -= oldest.encoded_bytes();
-            }
+        while self.bytes > limit
+            && let Some(oldest) = self.blocks.pop_front_if(|block| block.last_index() <= through)
+        {
+            self.bytes -= oldest.encoded_bytes();
         }
     }
 
@@ -76,9 +76,11 @@ impl Cache {
     /// misses on older blocks.
     fn find_block(&self, index: LogIndex) -> usize {
         let end = self.blocks.len();
-        let newest = end.saturating_sub(4);
-        if self.blocks.get(newest).is_some_and(|block| block.first_index() <= index) {
-            return (newest..end).find(|&at| self.blocks[at].last_index() >= index).unwrap_or(end);
+        for at in (end.saturating_sub(4)..end).rev() {
+            let block = &self.blocks[at];
+            if block.first_index() <= index {
+                return if block.last_index() < index { end } else { at };
+            }
         }
         self.blocks.partition_point(|block| block.last_index() < index)
     }

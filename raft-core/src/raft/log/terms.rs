@@ -81,6 +81,9 @@ impl LogTerms {
     /// The first entry of `block` that this log does not contain. Compacted entries (before `base`) count as
     /// matching, because only committed entries are compacted.
     pub(crate) fn first_mismatch(&self, block: &Block) -> Option<LogIndex> {
+        if block.first_index() > self.last.index {
+            return Some(block.first_index());
+        }
         let runs = block.runs();
         let ends = runs[1..].iter().map(|run| run.first.prev()).chain([block.last_index()]);
         for (run, through) in runs.iter().zip(ends) {

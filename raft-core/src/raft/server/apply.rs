@@ -48,6 +48,9 @@ impl Server {
     /// Passes committed entries to the state machine. Pauses when the state machine's backlog of unapplied entries
     /// reaches [`Options::max_applying_bytes`](crate::Options::max_applying_bytes).
     pub(in crate::raft) fn emit_applies(&mut self) {
+        if self.applying.next > self.commit_index {
+            return;
+        }
         // Enforces invariant `apply-durable`: entries up to `intact_through` are durable and not corrupt.
         let through = self.commit_index.min(self.intact_through());
         while self.applying.next <= through

@@ -44,19 +44,18 @@ impl HeldMessages {
         }
     }
 
-    /// Removes and returns the messages whose write is now durable. Discards the messages of terms before `term`,
+    /// Removes and returns the oldest message, if its write is now durable. Discards the messages of terms before `term`,
     /// because those elections are over.
     pub(in crate::raft) fn release(
         &mut self,
         term: Term,
         is_durable: impl Fn(WriteId) -> bool,
-    ) -> Vec<(NodeId, Message)> {
+    ) -> Option<(NodeId, Message)> {
         self.0.retain(|held| held.term == term);
-        let mut released = Vec::new();
-        while self.0.first().is_some_and(|held| is_durable(held.write_id)) {
-            let held = self.0.remove(0);
-            released.push((held.to, held.message));
+        if !is_durable(self.0.first()?.write_id) {
+            return None;
         }
-        released
+        let held = self.0.remove(0);
+        Some((held.to, held.message))
     }
 }
