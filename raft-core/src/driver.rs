@@ -313,6 +313,7 @@ where
     }
 
     /// Handles one event.
+    #[inline]
     pub fn handle(&mut self, now: Time, event: Event<M>) {
         match event {
             Event::Tick => {
@@ -469,10 +470,14 @@ where
         if self.proposals.is_empty() { None } else { self.raft.outcomes_expire_at() }
     }
 
+    #[inline]
     fn submit_batch(&mut self, now: Time) {
-        if self.batch.is_empty() {
-            return;
+        if !self.batch.is_empty() {
+            self.propose_batch(now);
         }
+    }
+
+    fn propose_batch(&mut self, now: Time) {
         let outcome = self.raft.propose(now, self.batch.split());
         let mut tickets = std::mem::take(&mut self.tickets);
         self.track_proposals(outcome, tickets.drain(..));

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::schedule::Schedule;
 use super::state_job::{Done, Look, StateJob, StateJobDone, Work, freeze};
-use crate::block::{Block, Blocks, EntryKind};
+use crate::block::{Block, Blocks, EntryKind, EntryRef};
 use crate::error::Halt;
 use crate::snapshot::{SnapshotMeta, SnapshotView};
 use crate::state_machine::{LONG_COST, StateMachine};
@@ -152,13 +152,7 @@ impl<M: StateMachine> Applier<M> {
             };
             let excluded = first_excluded(state, &blocks, boundary, &mut self.cost_left);
             let boundary = excluded.map_or(boundary, LogIndex::prev);
-            let (batch, rest) = match blocks.last() {
-                Some(block) if block.last_index() > boundary => split(blocks, boundary),
-                _ => (blocks, Blocks::new()),
-            };
-            if !rest.is_empty() {
-                self.queue.push_front(QueueItem::Apply(rest));
-            }
+            let batch = requeue_after(&mut self.queue, blocks, boundary);
             if batch.is_empty() && excluded.is_some() {
                 break;
             }
@@ -202,14 +196,15 @@ impl<M: StateMachine> Applier<M> {
     fn boundary(&self) -> LogIndex {
         let blocks = if let Some(QueueItem::Apply(blocks)) = self.queue.front() { &blocks[..] } else { &[] };
         // An on-disk state pays one fsync per batch, so extend the batch over all blocks that cannot trigger a snapshot.
-        let (mut parts, mut bytes) = (blocks.chunks(if self.is_on_disk { 1 } else { usize::MAX }), 0);
+        let mut parts = blocks.chunks(if self.is_on_disk { 1 } else { usize::MAX });
+        let mut bytes = 0;
         let snapshot = parts.find_map(|part| {
             bytes += payload_bytes(part);
             self.schedule.next_stop(part[0].first_index().prev(), bytes)
         });
         let background_reads =
             self.background_reads.iter().map(|(at, _)| *at).filter(|at| *at > self.applied.index);
-        background_reads.chain(snapshot).min().unwrap_or(LogIndex(u64::MAX))
+        background_reads.fold(snapshot.unwrap_or(LogIndex(u64::MAX)), LogIndex::min)
     }
 
     /// Whether applying must pause because a snapshot or background read needs the state at the current index.
@@ -296,6 +291,9 @@ impl<M: StateMachine> Applier<M> {
     }
 
     fn take_due_reads(&mut self) -> Option<(EntryId, Work<M>)> {
+        if self.background_reads.is_empty() {
+            return None;
+        }
         let due = self.background_reads.extract_if(.., |(at, _)| *at <= self.applied.index);
         let background_reads: Vec<_> = due.map(|(_, read)| read).collect();
         (!background_reads.is_empty()).then_some((self.applied, Work::Read(background_reads)))
@@ -303,7 +301,7 @@ impl<M: StateMachine> Applier<M> {
 
     /// Dequeues the next item if it needs a job: a snapshot, an expensive entry, or any entries for an on-disk state.
     fn take_slow_work(&mut self) -> Option<(EntryId, Work<M>)> {
-        if self.is_deferred() {
+        if self.queue.is_empty() || self.is_deferred() {
             return None;
         }
         let last = if self.is_on_disk { self.merge_batches() } else { self.applied.index.next() };
@@ -311,17 +309,13 @@ impl<M: StateMachine> Applier<M> {
         let needs_job = |job: &mut QueueItem| match job {
             QueueItem::Restore(..) => true,
             QueueItem::Apply(blocks) => {
-                let first = blocks.iter().flat_map(Block::entries).next();
-                self.is_on_disk || first.is_some_and(|first| state.cost(&first) >= LONG_COST)
+                self.is_on_disk || first_entry(blocks).is_some_and(|first| state.cost(&first) >= LONG_COST)
             }
         };
         match self.queue.pop_front_if(needs_job)? {
             QueueItem::Restore(at, reader) => Some((at, Work::Restore(reader))),
             QueueItem::Apply(blocks) => {
-                let (batch, rest) = split(blocks, last);
-                if !rest.is_empty() {
-                    self.queue.push_front(QueueItem::Apply(rest));
-                }
+                let batch = requeue_after(&mut self.queue, blocks, last);
                 let at = batch.last().map(Block::last_id)?;
                 self.copy = state.copy_for_reads().map(|copy| (copy, batch.clone()));
                 Some((at, Work::Apply(batch)))
@@ -381,7 +375,7 @@ impl<M: StateMachine> Applier<M> {
         let (Some(state), Some(QueueItem::Apply(blocks))) = (&self.state, self.queue.front()) else {
             return false;
         };
-        blocks.iter().flat_map(Block::entries).next().is_some_and(|first| state.defers(&first))
+        first_entry(blocks).is_some_and(|first| state.defers(&first))
     }
 
     #[cfg(feature = "node")]
@@ -415,6 +409,11 @@ impl<M: StateMachine> Applier<M> {
     }
 }
 
+#[inline]
+fn first_entry(blocks: &[Block]) -> Option<EntryRef<'_>> {
+    blocks.first()?.entries().next()
+}
+
 /// Returns the index of the first entry to exclude from the next batch, or `None` if the batch can run through
 /// `boundary`. An entry is excluded if it needs a background thread, is deferred or follows a snapshot request, or if
 /// the cost budget `left` is used up. Subtracts the cost of each included entry from `left`.
@@ -428,18 +427,23 @@ fn first_excluded(
     left: &mut u64,
 ) -> Option<LogIndex> {
     let (mut written, mut hidden) = (0, 0_u64);
-    for entry in blocks.iter().flat_map(Block::entries).take_while(|entry| entry.id.index <= boundary) {
-        let cost = state.cost(&entry).max(1);
-        if cost > 1 {
-            hidden = hidden.saturating_add(cost.saturating_mul(written));
-        }
-        if *left == 0 || cost >= LONG_COST || hidden > MAX_HIDDEN_COST || state.defers(&entry) {
-            return Some(entry.id.index);
-        }
-        written += cost + (entry.payload.len() / BYTES_PER_COST) as u64;
-        *left = left.saturating_sub(cost);
-        if entry.kind == EntryKind::SnapshotRequest {
-            return Some(entry.id.index.next());
+    for block in blocks {
+        for entry in block.entries() {
+            if entry.id.index > boundary {
+                return None;
+            }
+            let cost = state.cost(&entry).max(1);
+            if cost > 1 {
+                hidden = hidden.saturating_add(cost.saturating_mul(written));
+            }
+            if *left == 0 || cost >= LONG_COST || hidden > MAX_HIDDEN_COST || state.defers(&entry) {
+                return Some(entry.id.index);
+            }
+            written += cost + (entry.payload.len() / BYTES_PER_COST) as u64;
+            *left = left.saturating_sub(cost);
+            if entry.kind == EntryKind::SnapshotRequest {
+                return Some(entry.id.index.next());
+            }
         }
     }
     None
@@ -453,6 +457,17 @@ const fn check_reply_count(id: EntryId, expected: usize, found: usize) -> Result
 /// nodes. It therefore excludes block headers: nodes can group the same entries into different blocks.
 fn payload_bytes(blocks: &[Block]) -> u64 {
     blocks.iter().map(|block| (block.table().len() + block.payload().len()) as u64).sum()
+}
+
+/// Returns the entries through `boundary`, and puts the others back at the front of `queue`.
+#[inline]
+fn requeue_after(queue: &mut VecDeque<QueueItem>, blocks: Blocks, boundary: LogIndex) -> Blocks {
+    if blocks.last().is_none_or(|block| block.last_index() <= boundary) {
+        return blocks;
+    }
+    let (batch, rest) = split(blocks, boundary);
+    queue.push_front(QueueItem::Apply(rest));
+    batch
 }
 
 /// Splits blocks into the entries through `boundary` and those after it.

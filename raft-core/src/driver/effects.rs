@@ -179,6 +179,7 @@ where
         }
     }
 
+    #[inline]
     pub(super) fn on_log(&mut self, now: Time, event: LogEvent) {
         match event {
             LogEvent::Durable(id) => self.raft.step(now, Input::Durable(id)),
@@ -225,9 +226,13 @@ where
         }
     }
 
+    #[inline]
     pub(super) fn on_transport(&mut self, now: Time, event: TransportEvent) {
         let input = match event {
-            TransportEvent::Message { from, message } => Input::Message { from, message },
+            // A separate call lets the compiler pass the message on without building an `Input`.
+            TransportEvent::Message { from, message } => {
+                return self.raft.step(now, Input::Message { from, message });
+            }
             TransportEvent::Unreachable { peer } => Input::Unreachable(peer),
             TransportEvent::Gone { peer } => Input::Gone(peer),
             TransportEvent::Greeted { cluster_id } => Input::Greeted(cluster_id),
@@ -258,9 +263,10 @@ where
         applier
             .set_snapshot_index(LogIndex(covered.0.saturating_sub(self.snapshot_unreadable.is_set().into())));
         applier.schedule.on_log_written(self.log.written_bytes(), self.raft.last_entry().index);
-        let intact_through =
-            self.raft.first_hole().map_or(LogIndex(u64::MAX), LogIndex::prev).min(self.raft.commit_index());
-        applier.is_ahead_of_log &= intact_through < applier.applied().index;
+        if applier.is_ahead_of_log {
+            let before_hole = self.raft.first_hole().map_or(LogIndex(u64::MAX), LogIndex::prev);
+            applier.is_ahead_of_log = before_hole.min(self.raft.commit_index()) < applier.applied().index;
+        }
         let observers = &self.observers;
         let applied =
             applier.run(|blocks, replies| deliver_replies(proposals, outcomes, observers, blocks, replies));
@@ -302,7 +308,7 @@ where
     }
 
     pub(super) fn release_reads(&mut self) {
-        if self.applier.state().is_none() {
+        if (self.reads.is_empty() && self.reads_ahead.is_empty()) || self.applier.state().is_none() {
             return;
         }
         let applied = self.applier.applied().index;
@@ -394,8 +400,11 @@ fn deliver_replies<R>(
     if proposals.is_empty() && unclaimed.is_none() {
         return replies.clear();
     }
-    for (entry, reply) in blocks.iter().flat_map(Block::entries).zip(replies.drain(..)) {
-        resolve_proposals(proposals, outcomes, unclaimed, entry.id, reply);
+    let mut replies = replies.drain(..);
+    for block in blocks {
+        for (entry, reply) in block.entries().zip(&mut replies) {
+            resolve_proposals(proposals, outcomes, unclaimed, entry.id, reply);
+        }
     }
 }
 

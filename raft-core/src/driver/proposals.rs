@@ -38,13 +38,10 @@ impl Proposals {
     pub(super) fn push_batch(&mut self, first: EntryId, tickets: impl Iterator<Item = Ticket>) {
         // A re-elected leader may reuse indexes that still have pending proposals from its earlier term. The queue must
         // then be re-sorted after appending.
-        let at = self.0.partition_point(|(id, _)| id.index < first.index);
+        let reuses_indexes = self.0.back().is_some_and(|(id, _)| id.index >= first.index);
         let ids = (first.index.0..).map(|index| EntryId::new(first.term, LogIndex(index)));
-        let new = ids.zip(tickets);
-        if at == self.0.len() {
-            self.0.extend(new);
-        } else {
-            self.0.extend(new);
+        self.0.extend(ids.zip(tickets));
+        if reuses_indexes {
             self.0.make_contiguous().sort_by_key(|(id, _)| (id.index, id.term));
         }
     }

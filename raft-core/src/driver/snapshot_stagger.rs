@@ -52,8 +52,8 @@ impl SnapshotStagger {
 
     /// Whether the queued write can start: the store is idle, and the write is either due or urgent.
     pub(super) fn may_start(&self, now: Time) -> bool {
-        let is_urgent = || self.queued.as_ref().is_some_and(|(_, view)| view.is_urgent());
-        self.writing_since.is_none() && (now >= self.starts_at || is_urgent())
+        let Some((_, view)) = &self.queued else { return false };
+        self.writing_since.is_none() && (now >= self.starts_at || view.is_urgent())
     }
 
     /// Whether the current snapshot write has taken so long that the store may be hung.
