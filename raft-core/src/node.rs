@@ -126,12 +126,16 @@
 //! }
 //! ```
 
+mod alarm;
+mod applied_index;
 mod background_drop;
 mod clock;
 mod event_loop;
 mod handle;
+mod inbox;
 mod metrics;
 mod reads;
+mod requests;
 mod submitted;
 mod turn_timer;
 
@@ -154,11 +158,10 @@ use crate::transport::{Transport, TransportEvent};
 use crate::types::{EntryId, LogIndex, Term};
 use background_drop::BackgroundDrop;
 use event_loop::EventLoop;
+use inbox::Inbox;
 
 /// Capacity of the network event queue. The transport waits when it is full.
 const TRANSPORT_QUEUE: usize = 1024;
-/// Capacity of the request queue. Callers wait when it is full.
-const REQUEST_QUEUE: usize = 4096;
 
 /// The senders for store and transport events.
 #[derive(Clone)]
@@ -174,9 +177,13 @@ pub struct Sinks {
 /// The receivers for store and transport events. Pass them to [`start`].
 #[derive(Debug)]
 pub struct Events {
-    log: mpsc::UnboundedReceiver<LogEvent>,
-    snapshots: mpsc::UnboundedReceiver<SnapshotEvent>,
+    stores: Inbox<StoreEvent>,
     transport: mpsc::Receiver<TransportEvent>,
+}
+
+enum StoreEvent {
+    Log(LogEvent),
+    Snapshot(SnapshotEvent),
 }
 
 /// Creates the channels through which the stores and the transport send events to the node.
@@ -185,16 +192,16 @@ pub struct Events {
 /// read or snapshot, and `Raft` limits how many of those are pending.
 #[must_use]
 pub fn channels() -> (Sinks, Events) {
-    let (log_sender, log) = mpsc::unbounded_channel();
-    let (snapshot_sender, snapshots) = mpsc::unbounded_channel();
+    let (log_sender, stores) = inbox::inbox();
+    let snapshot_sender = log_sender.clone();
     let (transport_sender, transport) = mpsc::channel(TRANSPORT_QUEUE);
     // A send fails only if the node has stopped. A stopped node does not need the event.
     let sinks = Sinks {
-        log: Arc::new(move |event| drop(log_sender.send(event))),
-        snapshots: Arc::new(move |event| drop(snapshot_sender.send(event))),
+        log: Arc::new(move |event| drop(log_sender.send(StoreEvent::Log(event)))),
+        snapshots: Arc::new(move |event| drop(snapshot_sender.send(StoreEvent::Snapshot(event)))),
         transport: transport_sender,
     };
-    (sinks, Events { log, snapshots, transport })
+    (sinks, Events { stores, transport })
 }
 
 /// A node's task. It returns `Ok` after [`NodeHandle::shutdown`], and an error if the node halted.
@@ -291,7 +298,7 @@ where
         driver.guard_snapshots(Arc::clone(guard));
     }
     let drops_in_background = hooks.drops_in_background;
-    let (mut event_loop, handle) = EventLoop::new(driver, hooks, mpsc::channel(REQUEST_QUEUE), events);
+    let (mut event_loop, handle) = EventLoop::new(driver, hooks, events);
     if !drops_in_background {
         return Ok((handle, tokio::spawn(async move { event_loop.run().await })));
     }

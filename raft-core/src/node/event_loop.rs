@@ -4,20 +4,22 @@
 use std::future::poll_fn;
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use foldhash::HashMap;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, yield_now};
-use tokio::time::{Instant, Sleep, sleep_until};
 
-use super::handle::{
-    Consistency, NodeHandle, NodeStatus, Observation, ProposalDone, Request, fail_stopped, respond,
-};
+use super::alarm::Alarm;
+use super::applied_index::AppliedPublisher;
+use super::handle::{Consistency, NodeHandle, NodeStatus, Observation};
+use super::inbox::{self, Inbox};
 use super::metrics::{Metrics, Positions, Stopwatch};
 use super::reads::{ReadCallback, Reads};
+use super::requests::{self, ProposalDone, Request, Requests, respond};
 use super::turn_timer::TurnTimer;
-use super::{Clock, Events, Hooks};
+use super::{Clock, Events, Hooks, StoreEvent};
 use crate::driver::{Driver, Event, Outcome, StateJob, StateJobDone};
 use crate::error::{Halt, ProposeError, ReadError, TransferError};
 use crate::raft::input::Ticket;
@@ -26,10 +28,10 @@ use crate::raft::{AutomaticTransfer, RoleName, TransferCause};
 use crate::state_machine::StateMachine;
 use crate::storage::{LogStore, SnapshotStore};
 use crate::time::Time;
-use crate::transport::Transport;
+use crate::transport::{Transport, TransportEvent};
 use crate::types::{LogIndex, NodeId, Term};
 
-/// The maximum number of inputs of each kind in one batch.
+/// The maximum number of store events, and of transport events, in one batch.
 const MAX_BATCH: usize = 4096;
 
 /// A turn this long is logged as a warning, because peers may conclude that the node has failed.
@@ -38,21 +40,19 @@ const LONG_TURN: Duration = Duration::from_millis(250);
 /// Limit on proposal bytes per turn, which bounds the time spent copying and checksumming them.
 const MAX_PROPOSED_BYTES: usize = 2 << 20;
 
-/// The input that starts a turn.
-enum Wakeup<M: StateMachine> {
-    Event(Event<M>),
-    Request(Request<M>),
-    Deadline,
-}
+/// A turn that has run for less than this may flush a second time, see `EventLoop::flush`.
+const SHORT_TURN: Duration = Duration::from_micros(50);
 
 pub(super) struct EventLoop<L, T, S, M: StateMachine> {
     driver: Driver<L, T, S, M>,
     clock: Clock,
-    requests: mpsc::Receiver<Request<M>>,
+    requests: Requests<M>,
     events: Events,
-    job_done_sender: mpsc::Sender<StateJobDone<M>>,
-    job_done: mpsc::Receiver<StateJobDone<M>>,
-    /// The newest background job.
+    /// The transport events collected for the next turn.
+    transport_events: Vec<TransportEvent>,
+    job_done_sender: inbox::Sender<StateJobDone<M>>,
+    job_done: Inbox<StateJobDone<M>>,
+    /// The background job that owns the state machine.
     job: Option<JoinHandle<()>>,
     last_ticket: u64,
     /// Scratch buffer for the driver's outcomes, reused by `finish_turn` to avoid allocations.
@@ -63,7 +63,9 @@ pub(super) struct EventLoop<L, T, S, M: StateMachine> {
     reads: Reads<M>,
     transfers: HashMap<Ticket, oneshot::Sender<Result<NodeId, TransferError>>>,
     observed: watch::Sender<Observation>,
-    applied: watch::Sender<LogIndex>,
+    /// A copy of the value in `observed`, so that a turn without changes takes no lock.
+    published: Observation,
+    applied: AppliedPublisher,
     /// The last automatic transfer that the node has logged.
     logged_transfer: Option<AutomaticTransfer>,
     snapshot_failure: Option<String>,
@@ -81,13 +83,15 @@ where
     pub(super) fn new(
         mut driver: Driver<L, T, S, M>,
         Hooks { clock, unclaimed, applied: blocks, freezes_in_background, initial_read, .. }: Hooks<M>,
-        (sender, requests): (mpsc::Sender<Request<M>>, mpsc::Receiver<Request<M>>),
         events: Events,
     ) -> (Self, NodeHandle<M>) {
-        let (observed, observations) = watch::channel(observe(&driver));
-        let (applied, applied_receiver) = watch::channel(driver.applied().index);
-        // At most one background job uses the state machine at a time, so this channel needs only one slot.
-        let (job_done_sender, job_done) = mpsc::channel(1);
+        let (sender, requests) = requests::queue();
+        let published = observe(&driver);
+        let (observed, observations) = watch::channel(published.clone());
+        let applied = AppliedPublisher::default();
+        applied.publish(driver.applied().index);
+        let applied_receiver = applied.subscribe();
+        let (job_done_sender, job_done) = inbox::inbox();
         let metrics = Arc::<Metrics>::default();
         if let Some(sink) = unclaimed {
             driver.report_unclaimed(sink);
@@ -107,6 +111,7 @@ where
             clock,
             requests,
             events,
+            transport_events: Vec::new(),
             job_done_sender,
             job_done,
             job: None,
@@ -117,6 +122,7 @@ where
             reads: Reads::new(),
             transfers: HashMap::default(),
             observed,
+            published,
             applied,
             logged_transfer: None,
             snapshot_failure: None,
@@ -128,7 +134,7 @@ where
 
     pub(super) async fn run(&mut self) -> Result<(), Halt> {
         let result = self.run_until_stopped().await;
-        self.fail_pending().await;
+        self.fail_pending();
         // A running job owns the on-disk state and keeps its files open. Wait until the job ends, so that a restarted
         // node can open them.
         if let Some(job) = self.job.take().filter(|_| self.driver.state_is_on_disk()) {
@@ -138,41 +144,28 @@ where
     }
 
     async fn run_until_stopped(&mut self) -> Result<(), Halt> {
-        let timer = sleep_until(Instant::now());
-        tokio::pin!(timer);
+        let mut alarm = Alarm::new();
         let mut flow = ControlFlow::Continue(());
         let mut has_work = false;
         let mut turns = TurnTimer::default();
         while flow.is_continue() {
-            let (mut wakeup, mut was_suspended) = (Wakeup::Deadline, false);
-            if !has_work {
-                let mut wait = std::pin::pin!(self.wait(timer.as_mut()));
-                wakeup = poll_fn(|context| {
-                    let poll = wait.as_mut().poll(context);
-                    was_suspended |= poll.is_pending();
-                    poll
-                })
-                .await;
-            }
-            if was_suspended && timer.is_elapsed() {
-                self.metrics.delay.record(timer.deadline().elapsed());
-            }
+            let was_suspended = !has_work && self.wait(&mut alarm).await;
             // The runtime polls sockets only while this task is suspended. A busy task, such as one that replays a long
             // log, never has to wait for input, so it must yield explicitly or heartbeats would be delayed.
             if !was_suspended {
                 yield_now().await;
+            } else if let Some(delay) = alarm.delay() {
+                self.metrics.delay.record(delay);
             }
-            let turn = turns.begin(self.clock.now(), || self.clock.thread_cpu_time());
-            flow = self.begin_turn(wakeup);
-            let now = self.clock.now();
+            let now = self.collect_inputs();
+            let turn = turns.begin(now, || self.clock.thread_cpu_time());
             let applied = self.driver.applied().index;
-            if flow.is_continue() {
-                flow = self.drain_inputs(now);
-            }
+            self.handle_events(now);
+            flow = self.handle_requests(now);
             if now >= self.driver.next_deadline() {
                 self.driver.handle(now, Event::Tick);
             }
-            self.driver.flush(now);
+            self.flush(now);
             let has_reads = self.finish_turn();
             if let Some(halt) = self.driver.halt() {
                 return Err(halt.clone());
@@ -181,14 +174,10 @@ where
             self.measure_writes(ended);
             self.metrics.record_turn(turn.end(ended, || self.clock.thread_cpu_time()));
             self.warn_of_long_turn(ended.saturating_since(now), applied);
-            let until_deadline = self.driver.next_deadline().saturating_since(ended);
-            has_work = has_reads || until_deadline.is_zero();
-            // Cap the wait at one hour, because the driver's deadline can exceed the timer's range.
-            let deadline = Instant::now() + until_deadline.min(Duration::from_secs(3600));
-            // Resetting the timer can cost a system call, so a running timer is reset only for an earlier
-            // deadline. If the deadline is later, the timer fires early, which costs one idle turn.
-            if !has_work && (deadline < timer.deadline() || timer.is_elapsed()) {
-                timer.as_mut().reset(deadline);
+            let deadline = self.driver.next_deadline();
+            has_work = has_reads || deadline <= ended;
+            if !has_work {
+                alarm.ring_by(ended, deadline);
             }
         }
         Ok(())
@@ -223,61 +212,92 @@ where
         }
     }
 
-    /// Waits for one input of any kind.
-    async fn wait(&mut self, timer: std::pin::Pin<&mut Sleep>) -> Wakeup<M> {
-        tokio::select! {
-            biased;
-            Some(event) = self.events.log.recv() => Wakeup::Event(Event::Log(event)),
-            Some(event) = self.events.transport.recv() => Wakeup::Event(Event::Transport(event)),
-            Some(event) = self.events.snapshots.recv() => Wakeup::Event(Event::Snapshot(event)),
-            Some(done) = self.job_done.recv() => Wakeup::Event(Event::StateJobDone(done)),
-            Some(request) = self.requests.recv() => Wakeup::Request(request),
-            () = timer => Wakeup::Deadline,
-        }
+    /// Waits for an input or the alarm. Returns whether the task was suspended.
+    async fn wait(&mut self, alarm: &mut Alarm) -> bool {
+        let mut was_suspended = false;
+        poll_fn(|context| {
+            if self.poll_has_input(context) || alarm.poll_has_rung(context) {
+                return Poll::Ready(was_suspended);
+            }
+            was_suspended = true;
+            Poll::Pending
+        })
+        .await
     }
 
-    fn begin_turn(&mut self, wakeup: Wakeup<M>) -> ControlFlow<()> {
-        self.proposed_bytes = 0;
-        match wakeup {
-            Wakeup::Event(event) => self.handle(event),
-            Wakeup::Request(request) => return self.handle_request(self.clock.now(), request),
-            Wakeup::Deadline => {}
-        }
-        ControlFlow::Continue(())
+    fn poll_has_input(&mut self, context: &mut Context<'_>) -> bool {
+        // A closed channel is always ready, so count only the events received.
+        _ = self.events.transport.poll_recv_many(context, &mut self.transport_events, MAX_BATCH);
+        !self.transport_events.is_empty()
+            || self.requests.poll_has_items(context)
+            || self.events.stores.poll_has_items(context)
+            || (self.job.is_some() && self.job_done.poll_has_items(context))
     }
 
-    /// Handles the inputs that are already queued, so that they share one flush and one fsync.
-    fn drain_inputs(&mut self, now: Time) -> ControlFlow<()> {
-        for _ in 0..MAX_BATCH {
-            let Ok(event) = self.events.log.try_recv() else { break };
-            self.driver.handle(now, Event::Log(event));
+    /// Collects the inputs that are already queued, so that they share one flush and one fsync. Returns the time to
+    /// handle them at.
+    ///
+    /// The process can be suspended at any point, and a time from before a read arrived could make an expired lease look
+    /// valid. The clock is therefore read last, and later requests and messages wait for the next turn.
+    fn collect_inputs(&mut self) -> Time {
+        self.requests.collect();
+        self.events.stores.collect();
+        while self.transport_events.len() < MAX_BATCH
+            && let Ok(event) = self.events.transport.try_recv()
+        {
+            self.transport_events.push(event);
         }
-        for _ in 0..MAX_BATCH {
-            let Ok(event) = self.events.transport.try_recv() else { break };
-            // `self.handle` reads the clock again instead of using `now`. If the process was suspended since
-            // `now`, the old time could make an expired lease look valid for a follower's read request.
-            self.handle(Event::Transport(event));
+        if self.job.is_some() {
+            self.job_done.collect();
         }
-        // Snapshot events are rare, so drain them all in each batch. A flood of log or network events then cannot starve
-        // them.
-        while let Ok(event) = self.events.snapshots.try_recv() {
-            self.driver.handle(now, Event::Snapshot(event));
+        self.clock.now()
+    }
+
+    fn handle_events(&mut self, now: Time) {
+        self.handle_store_events(now);
+        for event in self.transport_events.drain(..) {
+            self.driver.handle(now, Event::Transport(event));
         }
-        while let Ok(done) = self.job_done.try_recv() {
+        if let Some(done) = self.job_done.pop() {
+            self.job = None;
             self.driver.handle(now, Event::StateJobDone(done));
         }
+    }
+
+    fn handle_store_events(&mut self, now: Time) {
         for _ in 0..MAX_BATCH {
-            if self.proposed_bytes >= MAX_PROPOSED_BYTES {
-                break;
+            match self.events.stores.pop() {
+                Some(StoreEvent::Log(event)) => self.driver.handle(now, Event::Log(event)),
+                Some(StoreEvent::Snapshot(event)) => self.driver.handle(now, Event::Snapshot(event)),
+                None => break,
             }
-            let Ok(request) = self.requests.try_recv() else { break };
+        }
+    }
+
+    fn handle_requests(&mut self, now: Time) -> ControlFlow<()> {
+        self.proposed_bytes = 0;
+        while self.proposed_bytes < MAX_PROPOSED_BYTES
+            && let Some(request) = self.requests.pop()
+        {
             self.handle_request(now, request)?;
         }
+        self.requests.free_slots();
         ControlFlow::Continue(())
     }
 
-    fn handle(&mut self, event: Event<M>) {
-        self.driver.handle(self.clock.now(), event);
+    /// Flushes the driver. A store may complete a write during the flush, as a log in memory always does, and a separate
+    /// turn for that event would cost more than the write. The turn therefore handles the event and flushes again, but
+    /// only once and only if it is still short, so heartbeats never wait for two long flushes.
+    fn flush(&mut self, began: Time) {
+        self.driver.flush(began);
+        if !self.events.stores.collect() {
+            return;
+        }
+        let now = self.clock.now();
+        if now.saturating_since(began) < SHORT_TURN {
+            self.handle_store_events(now);
+            self.driver.flush(now);
+        }
     }
 
     fn handle_request(&mut self, now: Time, request: Request<M>) -> ControlFlow<()> {
@@ -285,7 +305,7 @@ where
         let ticket = Ticket(self.last_ticket);
         match request {
             Request::Propose(_, Some(term), _, done) if self.leading_term() != Some(term) => {
-                done(Err(ProposeError::NotLeader { leader: self.observed.borrow().leader }));
+                done.complete(Err(ProposeError::NotLeader { leader: self.published.leader }));
             }
             Request::Propose(at, _, command, done) => {
                 self.stopwatch.record_proposal(at);
@@ -353,8 +373,7 @@ where
         match (&callback, consistency) {
             (ReadCallback::Ahead(_), _) => self.driver.read_ahead(now, ticket),
             (_, Consistency::Linearizable) => self.driver.read(now, ticket, ReadProof::Quorum),
-            // Read the clock again: if the process was suspended after `now`, the lease may have expired.
-            (_, Consistency::Lease) => self.driver.read(self.clock.now(), ticket, ReadProof::Lease),
+            (_, Consistency::Lease) => self.driver.read(now, ticket, ReadProof::Lease),
             (_, Consistency::Serializable) => return self.reads.push_ready(callback),
         }
         self.reads.push_unconfirmed(ticket, callback);
@@ -372,7 +391,7 @@ where
             match outcome {
                 Outcome::Proposal { ticket, result } => {
                     if let Some(done) = self.proposals.remove(&ticket) {
-                        done(result);
+                        done.complete(result);
                     }
                 }
                 Outcome::Transfer { ticket, result } => {
@@ -428,41 +447,38 @@ where
         let sender = self.job_done_sender.clone();
         self.job = Some(tokio::task::spawn_blocking(move || {
             // The send fails only if the node has stopped. A stopped node does not need the result.
-            drop(sender.blocking_send(job.run()));
+            drop(sender.send(job.run()));
         }));
     }
 
-    fn publish(&self) {
+    fn publish(&mut self) {
         let observation = observe(&self.driver);
-        self.observed.send_if_modified(|current| {
-            let changed = *current != observation;
-            if changed {
-                if current.role == RoleName::Leader && self.driver.raft().failed_to_replicate() {
-                    tracing::warn!(
-                        "stepping down as leader: log replication connections keep failing, although heartbeats \
-                         get through. Check this host's network and its MTU"
-                    );
-                }
-                log_change(current, &observation);
-                let leader = |seen: &Observation| (seen.leader, seen.term);
-                let is_new = observation.leader.is_some() && leader(current) != leader(&observation);
-                self.metrics.leader_changes.add(u64::from(is_new));
-                *current = observation;
-            }
-            changed
-        });
-        let applied = self.driver.applied().index;
-        self.applied.send_if_modified(|current| std::mem::replace(current, applied) != applied);
+        if observation != self.published {
+            self.report_change(&observation);
+            self.published = observation.clone();
+            self.observed.send_replace(observation);
+        }
+        self.applied.publish(self.driver.applied().index);
     }
 
-    async fn fail_pending(&mut self) {
-        self.requests.close();
-        // `recv` also waits for callers that have reserved a slot in the queue but not yet sent a request.
-        while let Some(request) = self.requests.recv().await {
-            fail_stopped(request);
+    fn report_change(&self, after: &Observation) {
+        let before = &self.published;
+        if before.role == RoleName::Leader && self.driver.raft().failed_to_replicate() {
+            tracing::warn!(
+                "stepping down as leader: log replication connections keep failing, although heartbeats \
+                 get through. Check this host's network and its MTU"
+            );
         }
+        log_change(before, after);
+        let leader = |seen: &Observation| (seen.leader, seen.term);
+        let is_new = after.leader.is_some() && leader(before) != leader(after);
+        self.metrics.leader_changes.add(u64::from(is_new));
+    }
+
+    fn fail_pending(&mut self) {
+        self.requests.fail_all();
         for (_, done) in self.proposals.drain() {
-            done(Err(ProposeError::Unknown));
+            done.complete(Err(ProposeError::Unknown));
         }
         self.reads.fail_all();
     }

@@ -6,11 +6,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
-use tokio::sync::mpsc::error::{SendError, TrySendError};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 
 use super::Clock;
+use super::applied_index::AppliedIndex;
 use super::metrics::Metrics;
+use super::requests::{ProposalDone, ReadAheadDone, ReadDone, Request, RequestSender, respond};
 use super::submitted::Submitted;
 use crate::block::Block;
 use crate::driver::Applied;
@@ -18,7 +19,6 @@ use crate::error::{ProposeError, ReadError, TransferError, leader_text};
 use crate::membership::configuration::{Configuration, MembershipChange};
 use crate::raft::{RoleName, Status};
 use crate::state_machine::StateMachine;
-use crate::time::Time;
 use crate::types::{ClusterId, EntryId, LogIndex, NodeId, Term};
 
 /// Catches a panic in a read closure. Reads cannot modify the state, so the node can safely continue.
@@ -142,33 +142,11 @@ pub struct NodeStatus {
     pub is_creating_snapshot: bool,
 }
 
-pub(super) type ProposalDone<M> =
-    Box<dyn FnOnce(Result<Applied<<M as StateMachine>::Reply>, ProposeError>) + Send>;
-pub(super) type ReadDone<M> = Box<dyn FnOnce(Result<(&M, EntryId), ReadError>) + Send>;
-pub(super) type ReadAheadDone<M> = Box<dyn FnOnce(Result<(&M, &[Block]), ReadError>) + Send>;
-
-/// A request from a handle to the task of the node.
-pub(super) enum Request<M: StateMachine> {
-    /// A proposal, with its submission time and, optionally, the term in which it must be appended.
-    Propose(Time, Option<Term>, Command, ProposalDone<M>),
-    Read(Consistency, ReadDone<M>),
-    ReadAhead(ReadAheadDone<M>),
-    BackgroundRead(LogIndex, ReadDone<M>),
-    Initialize(Configuration, ProposalDone<M>),
-    ChangeMembers(MembershipChange, ProposalDone<M>),
-    Transfer(Option<NodeId>, oneshot::Sender<Result<NodeId, TransferError>>),
-    Status(oneshot::Sender<NodeStatus>),
-    Maintain(Box<dyn FnOnce(&mut M) + Send>),
-    TriggerSnapshot,
-    SetLowOnSpace(bool),
-    Shutdown,
-}
-
 /// Sends requests to a node. Clones are cheap. If all handles are dropped, the node continues to run.
 pub struct NodeHandle<M: StateMachine> {
-    requests: mpsc::Sender<Request<M>>,
+    requests: RequestSender<M>,
     observed: watch::Receiver<Observation>,
-    applied: watch::Receiver<LogIndex>,
+    applied: Arc<AppliedIndex>,
     metrics: Arc<Metrics>,
     clock: Clock,
 }
@@ -178,7 +156,7 @@ impl<M: StateMachine> Clone for NodeHandle<M> {
         Self {
             requests: self.requests.clone(),
             observed: self.observed.clone(),
-            applied: self.applied.clone(),
+            applied: Arc::clone(&self.applied),
             metrics: Arc::clone(&self.metrics),
             clock: self.clock,
         }
@@ -193,9 +171,9 @@ impl<M: StateMachine> fmt::Debug for NodeHandle<M> {
 
 impl<M: StateMachine> NodeHandle<M> {
     pub(super) const fn new(
-        requests: mpsc::Sender<Request<M>>,
+        requests: RequestSender<M>,
         observed: watch::Receiver<Observation>,
-        applied: watch::Receiver<LogIndex>,
+        applied: Arc<AppliedIndex>,
         metrics: Arc<Metrics>,
         clock: Clock,
     ) -> Self {
@@ -212,12 +190,8 @@ impl<M: StateMachine> NodeHandle<M> {
     /// * All other errors: the call has created no cluster.
     pub async fn initialize(&self, configuration: Configuration) -> Result<EntryId, ProposeError> {
         let (done, outcome) = oneshot::channel();
-        let done: ProposalDone<M> = Box::new(move |result| respond(done, result.map(|applied| applied.id)));
-        self.requests
-            .send(Request::Initialize(configuration, done))
-            .await
-            .map_err(|_| ProposeError::Stopped)?;
-        outcome.await.unwrap_or(Err(ProposeError::Unknown))
+        self.requests.send(Request::Initialize(configuration, ProposalDone::Caller(done))).await;
+        Ok(outcome.await.unwrap_or(Err(ProposeError::Unknown))?.id)
     }
 
     /// Applies `changes` to the membership atomically. The result is the id of the first configuration entry that the
@@ -232,10 +206,8 @@ impl<M: StateMachine> NodeHandle<M> {
     /// possible now.
     pub async fn change_members(&self, change: impl Into<MembershipChange>) -> Result<EntryId, ProposeError> {
         let (done, outcome) = oneshot::channel();
-        let done: ProposalDone<M> = Box::new(move |result| respond(done, result.map(|applied| applied.id)));
-        let request = Request::ChangeMembers(change.into(), done);
-        self.requests.send(request).await.map_err(|_| ProposeError::Stopped)?;
-        let id = outcome.await.unwrap_or(Err(ProposeError::Unknown))?;
+        self.requests.send(Request::ChangeMembers(change.into(), ProposalDone::Caller(done))).await;
+        let id = outcome.await.unwrap_or(Err(ProposeError::Unknown))?.id;
         let is_complete = |seen: &Observation| {
             seen.configuration_committed
                 && seen.configuration.as_ref().is_none_or(|config| !config.is_joint())
@@ -253,10 +225,7 @@ impl<M: StateMachine> NodeHandle<M> {
     pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<NodeId, TransferLeadershipError> {
         let (reply, started) = oneshot::channel();
         let mut observed = self.observed.clone();
-        self.requests
-            .send(Request::Transfer(to, reply))
-            .await
-            .map_err(|_| TransferLeadershipError::Stopped)?;
+        self.requests.send(Request::Transfer(to, reply)).await;
         let to = started.await.map_err(|_| TransferLeadershipError::Stopped)??;
         let (leader_role, term) = (RoleName::Leader, observed.borrow_and_update().term);
         let is_over = |seen: &Observation| {
@@ -279,7 +248,7 @@ impl<M: StateMachine> NodeHandle<M> {
     /// [`ProposeError`]: each variant states whether the command may have been applied.
     pub async fn propose(&self, command: impl Into<Command>) -> Result<Applied<M::Reply>, ProposeError> {
         let (done, outcome) = oneshot::channel();
-        self.submit(command.into(), move |result| respond(done, result)).await;
+        self.send_proposal(None, command.into(), ProposalDone::Caller(done)).await;
         outcome.await.unwrap_or(Err(ProposeError::Unknown))
     }
 
@@ -293,7 +262,7 @@ impl<M: StateMachine> NodeHandle<M> {
         let mut outcomes = Vec::with_capacity(commands.len());
         for command in commands {
             let (done, outcome) = oneshot::channel();
-            self.submit(command, move |result| respond(done, result)).await;
+            self.send_proposal(None, command, ProposalDone::Caller(done)).await;
             outcomes.push(outcome);
         }
         let mut results = Vec::with_capacity(outcomes.len());
@@ -310,7 +279,7 @@ impl<M: StateMachine> NodeHandle<M> {
         command: Command,
         done: impl FnOnce(Result<Applied<M::Reply>, ProposeError>) + Send + 'static,
     ) -> Submitted {
-        self.send(Request::Propose(self.clock.now(), None, command, Box::new(done)))
+        self.send_proposal(None, command, ProposalDone::Callback(Box::new(done)))
     }
 
     /// Like [`submit`](Self::submit), but fails with [`ProposeError::NotLeader`] unless this node is the leader in
@@ -322,23 +291,11 @@ impl<M: StateMachine> NodeHandle<M> {
         command: Command,
         done: impl FnOnce(Result<Applied<M::Reply>, ProposeError>) + Send + 'static,
     ) -> Submitted {
-        self.send(Request::Propose(self.clock.now(), Some(term), command, Box::new(done)))
+        self.send_proposal(Some(term), command, ProposalDone::Callback(Box::new(done)))
     }
 
-    fn send(&self, request: Request<M>) -> Submitted {
-        match self.requests.try_send(request) {
-            Ok(()) => {}
-            Err(TrySendError::Closed(request)) => fail_stopped(request),
-            Err(TrySendError::Full(request)) => {
-                let requests = self.requests.clone();
-                return Submitted::waiting(async move {
-                    if let Err(SendError(request)) = requests.send(request).await {
-                        fail_stopped(request);
-                    }
-                });
-            }
-        }
-        Submitted::done()
+    fn send_proposal(&self, term: Option<Term>, command: Command, done: ProposalDone<M>) -> Submitted {
+        self.requests.send(Request::Propose(self.clock.now(), term, command, done))
     }
 
     /// Calls `read_fn` with the applied state and returns its result. `read_fn` must be fast because it blocks the node's task.
@@ -369,7 +326,7 @@ impl<M: StateMachine> NodeHandle<M> {
         consistency: Consistency,
         done: impl FnOnce(Result<(&M, EntryId), ReadError>) + Send + 'static,
     ) -> Submitted {
-        self.send(Request::Read(consistency, Box::new(done)))
+        self.requests.send(Request::Read(consistency, Box::new(done)))
     }
 
     /// Like a linearizable [`read`](Self::read), but does not wait for slow entries to be applied. `read_fn` receives
@@ -390,7 +347,7 @@ impl<M: StateMachine> NodeHandle<M> {
         let done: ReadAheadDone<M> = Box::new(move |result| {
             respond(done, result.map(|(state, unapplied)| catch_panic(|| read_fn(state, unapplied))))
         });
-        self.send(Request::ReadAhead(done)).await;
+        self.requests.send(Request::ReadAhead(done)).await;
         await_read(outcome).await
     }
 
@@ -413,7 +370,7 @@ impl<M: StateMachine> NodeHandle<M> {
                 respond(done, result.map(|(state, applied)| catch_panic(|| read_fn(state, applied))));
             }
         });
-        self.send(Request::BackgroundRead(at, done)).await;
+        self.requests.send(Request::BackgroundRead(at, done)).await;
         await_read(outcome).await
     }
 
@@ -435,15 +392,13 @@ impl<M: StateMachine> NodeHandle<M> {
     /// # Errors
     /// [`ReadError::Stopped`]: the node stopped before it had applied these entries.
     pub async fn wait_applied(&self, index: LogIndex) -> Result<(), ReadError> {
-        let mut applied = self.applied.clone();
-        applied.wait_for(|applied| *applied >= index).await.map_err(|_| ReadError::Stopped)?;
-        Ok(())
+        self.applied.wait_for(index).await
     }
 
     /// The index of the last entry that this node has applied.
     #[must_use]
     pub fn applied_index(&self) -> LogIndex {
-        *self.applied.borrow()
+        self.applied.get()
     }
 
     /// Returns a receiver that watches this node's role, term, leader and configuration.
@@ -461,7 +416,7 @@ impl<M: StateMachine> NodeHandle<M> {
     /// Returns the status of the node, or `None` if the node has stopped.
     pub async fn status(&self) -> Option<NodeStatus> {
         let (reply, status) = oneshot::channel();
-        self.requests.send(Request::Status(reply)).await.ok()?;
+        self.requests.send(Request::Status(reply)).await;
         status.await.ok()
     }
 
@@ -474,51 +429,24 @@ impl<M: StateMachine> NodeHandle<M> {
     ) -> Option<R> {
         let (done, result) = oneshot::channel();
         let request = Request::Maintain(Box::new(move |state| respond(done, step(state))));
-        self.requests.send(request).await.ok()?;
+        self.requests.send(request).await;
         result.await.ok()
     }
 
     /// Requests a snapshot of the applied state.
     pub async fn trigger_snapshot(&self) {
-        // If the send fails, the node has stopped, and the request has no effect.
-        drop(self.requests.send(Request::TriggerSnapshot).await);
+        self.requests.send(Request::TriggerSnapshot).await;
     }
 
     /// Tells the node whether the disk is low on free space, for example if the next snapshot would not fit.
     /// A leader that is low on space transfers leadership to a voter with enough space, if there is one.
     pub async fn set_low_disk_space(&self, is_low: bool) {
-        // If the send fails, the node has stopped, and the request has no effect.
-        drop(self.requests.send(Request::SetLowOnSpace(is_low)).await);
+        self.requests.send(Request::SetLowOnSpace(is_low)).await;
     }
 
     /// Stops the node. Waiting proposals and reads fail, and the task that [`start`](super::start) returned
     /// ends.
     pub async fn shutdown(&self) {
-        // If the send fails, the node has already stopped.
-        drop(self.requests.send(Request::Shutdown).await);
-    }
-}
-
-/// Sends a result to a caller, unless the caller has stopped waiting.
-pub(super) fn respond<T>(reply: oneshot::Sender<T>, value: T) {
-    let _ = reply.send(value);
-}
-
-/// Fails a request because the node has stopped.
-pub(super) fn fail_stopped<M: StateMachine>(request: Request<M>) {
-    match request {
-        Request::Propose(_, _, _, done) | Request::Initialize(_, done) | Request::ChangeMembers(_, done) => {
-            done(Err(ProposeError::Stopped));
-        }
-        Request::Read(_, done) | Request::BackgroundRead(_, done) => done(Err(ReadError::Stopped)),
-        Request::ReadAhead(done) => done(Err(ReadError::Stopped)),
-        // Dropping the request closes its reply channel, if it has one. The waiting `NodeHandle` method then
-        // returns an error or `None`.
-        Request::Transfer(..)
-        | Request::Status(_)
-        | Request::Maintain(_)
-        | Request::TriggerSnapshot
-        | Request::SetLowOnSpace(_)
-        | Request::Shutdown => {}
+        self.requests.send(Request::Shutdown).await;
     }
 }

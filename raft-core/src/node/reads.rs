@@ -8,7 +8,7 @@ use std::time::Duration;
 use foldhash::HashMap;
 
 use super::Clock;
-use super::handle::{ReadAheadDone, ReadDone};
+use super::requests::{ReadAheadDone, ReadDone};
 use crate::block::Block;
 use crate::driver::Driver;
 use crate::error::ReadError;

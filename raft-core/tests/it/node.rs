@@ -1,5 +1,6 @@
 //! Tests the tokio node: calls through its handle, and the outcomes of these calls when the node stops.
 
+mod queue;
 mod turns;
 
 use std::assert_matches;
