@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smallvec::SmallVec;
 use tokio::sync::{oneshot, watch};
+use tokio::task::coop::cooperative;
 
 use super::Clock;
 use super::applied_index::AppliedIndex;
@@ -392,7 +393,8 @@ impl<M: StateMachine> NodeHandle<M> {
     /// # Errors
     /// [`ReadError::Stopped`]: the node stopped before it had applied these entries.
     pub async fn wait_applied(&self, index: LogIndex) -> Result<(), ReadError> {
-        self.applied.wait_for(index).await
+        // Without `cooperative`, a caller that loops over applied indexes would never yield to other tasks.
+        cooperative(self.applied.wait_for(index)).await
     }
 
     /// The index of the last entry that this node has applied.
