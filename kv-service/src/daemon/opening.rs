@@ -58,7 +58,7 @@ impl<F: Fs> PreparedNode<F> {
         data_dir: &Path,
         (network, peer_listener): (&Network, &mut dyn Listener),
         sinks: &Sinks,
-        (wait_reason, memory): (&WaitReasonSender, &Memory),
+        (wait_reason, memory): (&WaitReasonSender, &Arc<Memory>),
     ) -> Result<Self, StartError> {
         let directory = host.lock(data_dir)?;
         let connector = &network.connector();

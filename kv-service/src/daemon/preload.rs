@@ -10,7 +10,7 @@ use raft_snapshot::internal::Verification;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-use crate::memory::Memory;
+use crate::memory::{Memory, Prefaulting};
 use crate::node::bootstrap::WaitReasonSender;
 use crate::node::data_dir::{DataDirectory, Opened, SNAPSHOTS};
 use crate::store::Preloaded;
@@ -32,18 +32,18 @@ impl<F: Fs> Preload<F> {
     ///
     /// A load can only be cancelled by exiting the process, so this does nothing for an embedded node. Such a node is
     /// recognised by having no memory limit.
-    pub(super) fn start(directory: &DataDirectory<F>, memory: &Memory) -> Self {
+    pub(super) fn start(directory: &DataDirectory<F>, memory: &Arc<Memory>) -> Self {
         if memory.limit().is_none() {
             return Self::Nothing;
         }
         let dir = directory.path().join(SNAPSHOTS);
         let fs = directory.fs().clone();
-        let activity = Arc::clone(memory.activity());
+        let memory = Arc::clone(memory);
         let (done, result) = oneshot::channel();
         let load = move || {
             let options = raft_snapshot::Options::default();
             let loaded = raft_snapshot::internal::load_newest(&dir, &fs, options, |body| {
-                Preloaded::read(body, &activity)
+                Preloaded::read(&mut Prefaulting::new(body, &memory), memory.activity())
             });
             drop(done.send(loaded));
         };
@@ -68,7 +68,7 @@ impl<F: Fs> Preload<F> {
         mut self,
         directory: &DataDirectory<F>,
         opened: &Opened<F>,
-        memory: &Memory,
+        memory: &Arc<Memory>,
         wait_reason: &WaitReasonSender,
     ) -> Option<Preloaded> {
         let selected = opened.newest_snapshot.last;

@@ -168,7 +168,7 @@ impl Schedule {
 
     /// Whether a snapshot is due at the applied index `applied`.
     pub(super) fn is_due(&self, applied: LogIndex) -> bool {
-        applied.0.is_multiple_of(self.policy.alignment.max(1)) && self.reaches_limit(applied, 0)
+        self.reaches_limit(applied, 0) && applied.0.is_multiple_of(self.policy.alignment.max(1))
     }
 
     /// If the next `bytes` of entries after `applied` make a snapshot due, returns the first index at which

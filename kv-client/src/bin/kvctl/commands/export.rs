@@ -26,8 +26,8 @@ pub(crate) struct ExportArgs {
     file: PathBuf,
     /// Write one file per key into this directory, for kvctl apply. Needs a --prefix that ends with /
     ///
-    /// Keys with a lease are skipped, and a key that is not a safe path is an error. Only the owner can read the
-    /// files that are written. In an existing directory, .git and files that equal their keys are left alone.
+    /// Keys with a lease are skipped, and a key that is not a safe path is an error. Only the owner can read new
+    /// files, and replaced files keep their mode. In an existing directory, .git and files that equal their keys are left alone.
     #[arg(long, conflicts_with = "file", requires = "prefix")]
     dir: Option<PathBuf>,
     /// With --dir, replace files that differ from their keys, and delete files that have no key
