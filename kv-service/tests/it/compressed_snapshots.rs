@@ -15,7 +15,9 @@ const VALUE: [u8; 16 << 10] = [b'v'; _];
 const FORMAT_AT: usize = 8;
 
 fn snapshots(node: &Node) -> Vec<PathBuf> {
-    let paths = fs::read_dir(node.dir.join("snap")).unwrap().map(|entry| entry.unwrap().path());
+    let paths = fs::read_dir(node.dir.join("snap"))
+        .expect("the directory exists")
+        .map(|entry| entry.expect("an entry").path());
     let mut paths: Vec<_> = paths.filter(|path| path.extension().is_some_and(|end| end == "snap")).collect();
     paths.sort();
     paths
@@ -29,7 +31,7 @@ async fn write_two_snapshots(cluster: &Cluster) -> Vec<u8> {
     eventually("two new snapshots", async || {
         for _ in 0..8 {
             number += 1;
-            client.put(format!("key{}", number % 32).as_bytes(), &VALUE).await.unwrap();
+            client.put(format!("key{}", number % 32).as_bytes(), &VALUE).await.expect("the put succeeds");
         }
         let now = snapshots(&cluster.nodes[0]);
         let is_done = now.len() == 2 && now.iter().all(|path| !before.contains(path));

@@ -23,9 +23,9 @@ async fn start<A: Application + Default>(
     extra.log.segment_bytes = 1 << 20;
     extra.compress_snapshots = compresses;
     extra.hold_version = hold;
-    let address = site.addresses[at].parse().unwrap();
+    let address = site.addresses[at].parse().expect("an address");
     let options = Options::new(site.dir.path().join(at.to_string()), address, &site.addresses[..2]);
-    builder(options, extra).start(A::default()).await.unwrap()
+    builder(options, extra).start(A::default()).await.expect("the replica starts")
 }
 
 fn cluster_version<A: Application>(replica: &Replica<Simple<A>>) -> Option<u32> {
@@ -35,10 +35,11 @@ fn cluster_version<A: Application>(replica: &Replica<Simple<A>>) -> Option<u32> 
 /// Takes a snapshot, and returns the format version of its file.
 async fn snapshot_format<A: Application>(site: &TestSite, at: usize, replica: &Replica<Simple<A>>) -> u8 {
     take_snapshot(replica).await;
-    let files = fs::read_dir(site.dir.path().join(format!("{at}/snap"))).unwrap();
-    let paths = files.map(|file| file.unwrap().path());
-    let newest = paths.filter(|path| path.extension().is_some_and(|end| end == "snap")).max().unwrap();
-    fs::read(newest).unwrap()[8]
+    let files = fs::read_dir(site.dir.path().join(format!("{at}/snap"))).expect("the directory exists");
+    let paths = files.map(|file| file.expect("an entry").path());
+    let newest =
+        paths.filter(|path| path.extension().is_some_and(|end| end == "snap")).max().expect("a snapshot");
+    fs::read(newest).expect("the file is readable")[8]
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
