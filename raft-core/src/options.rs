@@ -60,7 +60,8 @@ pub struct Options {
     /// the entries after that snapshot. With 0, the leader may compact these entries, and the peer then needs
     /// another snapshot.
     ///
-    /// With the default value, the limit grows to twice the size of the newest snapshot. Any other value is exact.
+    /// With the default value, the limit grows to twice the [size](crate::driver::SnapshotPolicy::log_equivalent) of the
+    /// newest snapshot. Any other value is exact.
     pub max_lag_bytes: u64,
 }
 

@@ -51,5 +51,5 @@ pub use thread::SnapshotThread;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::arriving::arriving_body;
-    pub use crate::preview::{Verification, load_newest, newest_entry};
+    pub use crate::preview::{Verification, load_newest, newest_entry, newest_uncompressed_bytes};
 }

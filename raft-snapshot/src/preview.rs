@@ -8,6 +8,7 @@ use std::sync::mpsc::channel;
 use raft_core::fs::{File, Fs};
 use raft_core::types::EntryId;
 
+use crate::layout::Layout;
 use crate::name::Name;
 use crate::options::Options;
 use crate::read_ahead::ReadAhead;
@@ -54,6 +55,15 @@ pub fn load_newest<F: Fs, T>(
 /// The last entry of the snapshot that [`load_newest`] reads, according to its file name alone.
 pub fn newest_entry(dir: &Path, fs: &impl Fs) -> Option<EntryId> {
     newest(dir, fs).map(|(last, _)| last)
+}
+
+/// The uncompressed size that the newest snapshot states, or `None` if it cannot be read. The pages are not verified.
+pub fn newest_uncompressed_bytes(dir: &Path, fs: &impl Fs) -> Option<u64> {
+    let (_, path) = newest(dir, fs)?;
+    let file = fs.open(&path, false).ok()?;
+    let layout = Layout::read(&file, file.len().ok()?, u32::MAX).ok()?;
+    let (trailer, _) = layout.read_trailer(&file).ok()?;
+    Some(trailer.body_bytes)
 }
 
 fn newest(dir: &Path, fs: &impl Fs) -> Option<(EntryId, PathBuf)> {

@@ -14,6 +14,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use raft_core::driver::SnapshotPolicy;
 use raft_core::fs::Fs;
 use raft_core::node::NodeHandle;
 use raft_core::state_machine::StateMachine;
@@ -66,8 +67,9 @@ pub async fn run<M: StateMachine>(fs: impl Fs, dir: PathBuf, node: NodeHandle<M>
                     true => RESERVE_FOR_REPLACEMENT,
                     false => status.next_snapshot_bytes,
                 });
-                let sizes =
-                    SnapshotSizes { newest: status.snapshot_bytes, needed: status.next_snapshot_bytes };
+                let newest = status.snapshot_bytes;
+                let cycle = SnapshotPolicy::log_equivalent(newest, status.uncompressed_snapshot_bytes);
+                let sizes = SnapshotSizes { newest, cycle, needed: status.next_snapshot_bytes };
                 if space.is_tight_at_halfway(available, sizes) {
                     node.trigger_snapshot().await;
                 }
@@ -219,6 +221,8 @@ async fn measure(fs: impl Fs, dir: PathBuf) -> io::Result<FreeSpace> {
 #[derive(Clone, Copy, Debug, Default)]
 struct SnapshotSizes {
     newest: u64,
+    /// By how much the log of a large store grows before the next regular snapshot.
+    cycle: u64,
     /// The expected size of the next snapshot.
     needed: u64,
 }
@@ -240,15 +244,18 @@ impl DiskSpace {
 
     /// Whether to take the next snapshot early, before disk space runs low.
     ///
-    /// In a large store, a regular snapshot is due once the log has grown by the size of the newest snapshot
-    /// (`newest`). This check runs once per snapshot, halfway to that point. Before the regular snapshot is written,
-    /// the log can use up to `newest` more bytes, and that snapshot can need twice `newest`. Space is therefore tight
-    /// if less than three times `newest` is free.
-    const fn is_tight_at_halfway(&self, free: u64, SnapshotSizes { newest, needed }: SnapshotSizes) -> bool {
-        let halfway = newest + newest / 2;
+    /// This check runs once per snapshot, halfway through the `cycle`. Before the regular snapshot is written, the log
+    /// can use up to `cycle` more bytes, and that snapshot can need `newest` plus `cycle`. Space is tight if less than
+    /// their sum is free.
+    const fn is_tight_at_halfway(
+        &self,
+        free: u64,
+        SnapshotSizes { newest, cycle, needed }: SnapshotSizes,
+    ) -> bool {
+        let halfway = newest + cycle / 2;
         // Under heavy load, the log can be past halfway when the newest snapshot is published.
         let was_before = self.last.needed < halfway || self.last.newest != newest;
-        was_before && halfway <= needed && free < 3 * newest
+        was_before && halfway <= needed && free < newest + 2 * cycle
     }
 
     /// Decides whether disk space is low, given the `free` bytes and the bytes `needed` for the
@@ -324,7 +331,7 @@ mod tests {
     fn is_low_after_each(measurements: &[(u64, u64)]) -> Vec<bool> {
         let mut space = DiskSpace::default();
         let low = |(free, needed): &(u64, u64)| {
-            space.update(*free, SnapshotSizes { newest: 0, needed: *needed });
+            space.update(*free, SnapshotSizes { newest: 0, cycle: 0, needed: *needed });
             space.is_low()
         };
         measurements.iter().map(low).collect()
@@ -347,15 +354,24 @@ mod tests {
         for (free, expected) in [(1100, [false, true, false]), (1300, [false; 3])] {
             let mut space = DiskSpace::default();
             let early = [590, 610, 630].map(|needed| {
-                let sizes = SnapshotSizes { newest: 400, needed };
+                let sizes = SnapshotSizes { newest: 400, cycle: 400, needed };
                 let is_tight = space.is_tight_at_halfway(free, sizes);
                 space.update(free, sizes);
                 is_tight
             });
             assert_eq!((early, space.is_low()), (expected, false));
-            let after_a_slow_snapshot = SnapshotSizes { newest: 401, needed: 620 };
+            let after_a_slow_snapshot = SnapshotSizes { newest: 401, cycle: 401, needed: 620 };
             assert_eq!(space.is_tight_at_halfway(free, after_a_slow_snapshot), expected[1]);
         }
+    }
+
+    #[test]
+    fn a_well_compressed_snapshot_leaves_room_for_its_longer_log() {
+        let at = |needed| SnapshotSizes { newest: 10, cycle: 400, needed };
+        let space = DiskSpace::default();
+        assert!(!space.is_tight_at_halfway(800, at(200)));
+        assert!(space.is_tight_at_halfway(800, at(210)));
+        assert!(!space.is_tight_at_halfway(810, at(210)));
     }
 
     #[tokio::test]

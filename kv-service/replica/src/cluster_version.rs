@@ -1,7 +1,7 @@
 //! The *cluster version* of replicas, which describes this crate rather than the application. An older release of this
 //! crate refuses to start at a version that it does not know.
 //!
-//! Invariant (rollback): updating this crate never raises the cluster version by itself. The version rises with the
+//! Invariant (rollback): updating this crate never raises an existing cluster's version by itself. The version rises with the
 //! application's, which ends rollbacks anyway, or on request.
 
 use std::time::Duration;
@@ -30,7 +30,7 @@ pub(super) const UNSTATED: SupportedVersions = SupportedVersions { newest: VERSI
 #[derive(Clone, Copy)]
 pub(super) struct ClusterVersions {
     pub(super) supported: SupportedVersions,
-    requests_compression: bool,
+    pub(super) requests_compression: bool,
 }
 
 impl ClusterVersions {
@@ -47,15 +47,16 @@ impl ClusterVersions {
     }
 }
 
-/// Whether every other member responds within `limit`, and allows compressed snapshots.
-pub(super) async fn others_allow_compression(
+/// Whether every other member responds within `limit`, and requests compressed snapshots. One replica with a new binary
+/// must not end the rollback for all.
+pub(super) async fn others_request_compression(
     forwarder: &Forwarder,
     members: &Configuration,
     limit: Duration,
 ) -> bool {
     for member in members.members().iter().filter(|member| member.id != forwarder.id) {
         let advertised = Advertised::query(forwarder, member.id, limit).await;
-        if advertised.is_none_or(|advertised| advertised.cluster.allowed < COMPRESSED) {
+        if !advertised.is_some_and(|advertised| advertised.requests_compression) {
             return false;
         }
     }

@@ -103,9 +103,9 @@ pub struct ExtraOptions {
     /// Holds the cluster at or below this [application version](super::Application::VERSION). While the cluster stays
     /// at the old version, any replica can roll back to the old binary.
     pub hold_version: Option<u32>,
-    /// Starts to compress snapshots as soon as every member can read them, and none sets `hold_version`. Set it on all
-    /// replicas. This is permanent: binaries with release 0.1.10 of this crate can then neither start nor join. By
-    /// default, compression starts when the application version next rises.
+    /// Starts to compress snapshots once every member sets this option, and none sets `hold_version`. That is permanent:
+    /// binaries with release 0.1.10 of this crate can then neither start nor join. By default, compression starts when
+    /// the application version next rises.
     pub compress_snapshots: bool,
     /// The minimum interval between [state comparisons](super::Replica::difference), or `None` to disable them. The
     /// default is 2 seconds. Use the same value on all replicas: the leader's setting determines the interval, and a

@@ -98,8 +98,10 @@ pub(super) struct Advertised {
     pub(super) now: SupportedVersions,
     /// The version that the replica will allow if its startup checks pass.
     expected: u32,
-    /// Release 0.1.10 omits this field, and ignores it.
+    /// Release 0.1.10 omits this field and the next, and ignores them.
     pub(super) cluster: SupportedVersions,
+    /// Whether the replica sets `compress_snapshots`, and has passed its checks.
+    pub(super) requests_compression: bool,
 }
 
 impl Advertised {
@@ -110,8 +112,9 @@ impl Advertised {
 
     pub(super) fn decode(head: &[u8]) -> Option<Self> {
         let ((now, expected), rest) = postcard::take_from_bytes(head).ok()?;
-        let cluster = postcard::from_bytes(rest).unwrap_or(cluster_version::UNSTATED);
-        Some(Self { now, expected, cluster })
+        let (cluster, requests_compression) =
+            postcard::from_bytes(rest).unwrap_or((cluster_version::UNSTATED, false));
+        Some(Self { now, expected, cluster, requests_compression })
     }
 }
 
@@ -235,6 +238,7 @@ impl<M: StateMachine> Versions<M> {
             now: SupportedVersions { allowed, ..self.supported },
             expected,
             cluster: self.cluster.supported,
+            requests_compression: self.cluster.requests_compression && is_checked && problem.is_none(),
         }
     }
 
@@ -247,6 +251,7 @@ impl<M: StateMachine> Versions<M> {
                 now: SupportedVersions { allowed: 1, ..self.supported },
                 expected: 1,
                 cluster: self.cluster.supported,
+                requests_compression: false,
             };
         }
         self.local_versions().await
@@ -268,7 +273,7 @@ impl<M: StateMachine> Versions<M> {
             } else {
                 Advertised::query(&self.forwarder, member.id, limit).await
             };
-            let Some(Advertised { now, expected, cluster }) = response else {
+            let Some(Advertised { now, expected, cluster, .. }) = response else {
                 if !self.forwarder.calls.peers().is_connected(member.id) {
                     poll.unreachable = Some((name.clone(), UNREACHABLE_ADVICE));
                 }
@@ -325,7 +330,9 @@ impl<M: StateMachine> Versions<M> {
     }
 
     async fn try_to_compress(&self, members: &Configuration) {
-        if cluster_version::others_allow_compression(&self.forwarder, members, UNRESPONSIVE_AFTER).await {
+        if self.advertised().await.requests_compression
+            && cluster_version::others_request_compression(&self.forwarder, members, UNRESPONSIVE_AFTER).await
+        {
             self.record(members, self.supported.newest, cluster_version::COMPRESSED).await;
         }
     }
@@ -532,14 +539,16 @@ mod tests {
     fn the_encoding_of_the_version_response_is_stable() {
         let now = SupportedVersions { newest: 3, allowed: 1 };
         let cluster = SupportedVersions { newest: 8, allowed: 4 };
-        let head = postcard::to_vec(&Advertised { now, expected: 2, cluster }).unwrap();
-        assert_eq!(head, [3, 1, 2, 8, 4]);
+        let head =
+            postcard::to_vec(&Advertised { now, expected: 2, cluster, requests_compression: true }).unwrap();
+        assert_eq!(head, [3, 1, 2, 8, 4, 1]);
         let fields = |head| {
-            let Advertised { now, expected, cluster } = Advertised::decode(head).unwrap();
-            [now.newest, now.allowed, expected, cluster.newest, cluster.allowed]
+            let Advertised { now, expected, cluster, requests_compression } =
+                Advertised::decode(head).unwrap();
+            [now.newest, now.allowed, expected, cluster.newest, cluster.allowed, requests_compression.into()]
         };
-        assert_eq!(fields(&head), [3, 1, 2, 8, 4]);
-        assert_eq!(fields(&head[..3]), [3, 1, 2, 4, 4], "the response of 0.1.10");
+        assert_eq!(fields(&head), [3, 1, 2, 8, 4, 1]);
+        assert_eq!(fields(&head[..3]), [3, 1, 2, 4, 4, 0], "the response of 0.1.10");
     }
 
     #[test]

@@ -29,9 +29,17 @@ pub(super) struct SnapshotSize {
 }
 
 impl SnapshotSize {
-    /// How many bytes of log entries cost about as much to write, send or load as this snapshot.
     pub(super) fn log_equivalent(self) -> u64 {
-        self.file.max(self.uncompressed / MAX_COMPRESSION_CREDIT)
+        SnapshotPolicy::log_equivalent(self.file, self.uncompressed)
+    }
+}
+
+impl SnapshotPolicy {
+    /// How many bytes of log entries cost about as much to write, send or load as a snapshot of this size. Wherever
+    /// [`Options`](crate::Options) or this policy compare entries with a snapshot, they use this size.
+    #[must_use]
+    pub fn log_equivalent(file_bytes: u64, uncompressed_bytes: u64) -> u64 {
+        file_bytes.max(uncompressed_bytes / MAX_COMPRESSION_CREDIT)
     }
 }
 

@@ -8,7 +8,7 @@ use raft_core::storage::{SnapshotEvent, SnapshotStore};
 use raft_core::testing::SimFs;
 use raft_core::testing::dice::draw;
 use raft_snapshot::Options;
-use raft_snapshot::internal::arriving_body;
+use raft_snapshot::internal::{arriving_body, newest_uncompressed_bytes};
 
 use crate::support::*;
 
@@ -61,6 +61,7 @@ fn text_shrinks_and_noise_does_not_grow() {
         let fs = disk();
         let info = create(&mut open(&fs), State(state.clone()));
         assert!(info.length as f64 <= state.len() as f64 * max_percent / 100.0, "{}", info.length);
+        assert_eq!(newest_uncompressed_bytes(DIR.as_ref(), &fs), Some(state.len() as u64));
         let reopened = Store::open(&fs.kill());
         assert_eq!(reopened.files.uncompressed_bytes(), state.len() as u64);
         assert!(reopened.read().unwrap() == state);

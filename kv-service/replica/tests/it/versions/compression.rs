@@ -43,24 +43,27 @@ async fn snapshot_format<A: Application>(site: &TestSite, at: usize, replica: &R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replicas_compress_on_request_once_no_member_holds_the_version() {
+async fn replicas_compress_once_all_request_it_and_none_holds_the_version() {
     let site = TestSite::new(3);
     let first = start::<Old>(&site, 0, true, None).await;
-    let held = start::<Old>(&site, 1, true, Some(1)).await;
-    first.execute(&"a".to_owned()).await.unwrap();
-    let id = first.node().status().await.unwrap().raft.id;
-    eventually("leadership", async || {
-        _ = held.node().transfer_leadership(Some(id)).await;
-        first.is_leader().await.ok()?.then_some(())
-    })
-    .await;
-    tokio::time::sleep(SEVERAL_ATTEMPTS).await;
-    assert_eq!((cluster_version(&first), snapshot_format(&site, 0, &first).await), (Some(3), 1));
+    for (compresses, hold) in [(true, Some(1)), (false, None)] {
+        let other = start::<Old>(&site, 1, compresses, hold).await;
+        let id = first.node().status().await.unwrap().raft.id;
+        eventually("leadership", async || {
+            _ = other.node().transfer_leadership(Some(id)).await;
+            first.is_leader().await.ok()?.then_some(())
+        })
+        .await;
+        tokio::time::sleep(SEVERAL_ATTEMPTS).await;
+        assert_eq!((cluster_version(&first), snapshot_format(&site, 0, &first).await), (Some(3), 1));
+        other.stop().await.unwrap();
+    }
 
-    held.stop().await.unwrap();
     let second = start::<Old>(&site, 1, true, None).await;
     eventually("cluster version 8", async || (cluster_version(&first) == Some(8)).then_some(())).await;
-    first.execute(&"b".to_owned()).await.unwrap();
+    for job in ["a", "b"] {
+        first.execute(&job.to_owned()).await.unwrap();
+    }
     assert_eq!(snapshot_format(&site, 0, &first).await, 2);
     assert_eq!(snapshot_format(&site, 1, &second).await, 2);
 

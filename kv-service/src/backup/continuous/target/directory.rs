@@ -8,7 +8,9 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
+use raft_core::driver::SnapshotPolicy;
 use raft_core::fs::{Fs, StdFs, folder_above, is_full};
+use raft_snapshot::internal::newest_uncompressed_bytes;
 
 use super::{Contents, Target};
 use crate::config::time::Time;
@@ -122,9 +124,11 @@ impl Directory {
         }
         let snapshots = fs::read_dir(data.join(SNAPSHOTS)).into_iter().flatten().flatten();
         let snapshot = snapshots.filter_map(|file| Some(file.metadata().ok()?.len())).max().unwrap_or(0);
+        let uncompressed = newest_uncompressed_bytes(&data.join(SNAPSHOTS), &StdFs).unwrap_or(0);
+        let cycle = SnapshotPolicy::log_equivalent(snapshot, uncompressed);
         let disk = rustix::fs::statvfs(data)?;
         let [free, size] = [disk.f_bavail, disk.f_blocks].map(|blocks| blocks.saturating_mul(disk.f_frsize));
-        let reserve = 3 * snapshot + LOG_RESERVE_BYTES.min(size / 4);
+        let reserve = snapshot + 2 * cycle + LOG_RESERVE_BYTES.min(size / 4);
         if free < reserve + bytes {
             let (free, reserve) = (free >> 20, reserve >> 20);
             let text = format!(
