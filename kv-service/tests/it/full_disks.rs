@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use kv_client::{Client, Error, TcpConnector};
 use kv_service::replica::{Application, Options, ReplicaBuilder};
+use raft_core::testing::dice::draw;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
@@ -61,6 +62,16 @@ fn key(number: usize) -> String {
     format!("key-{number}")
 }
 
+/// A different value for each `number`, which takes its full size in a compressed snapshot.
+pub(crate) fn incompressible(number: usize, bytes: usize) -> Vec<u8> {
+    let mut value = Vec::with_capacity(bytes.next_multiple_of(8));
+    for at in 0..bytes.div_ceil(8) {
+        value.extend_from_slice(&draw(1, number as u64, at as u64).to_le_bytes());
+    }
+    value.truncate(bytes);
+    value
+}
+
 fn is_disk_full(error: &Error) -> bool {
     ["no room", "delete keys"].iter().all(|words| error.to_string().contains(words))
 }
@@ -69,7 +80,7 @@ fn is_disk_full(error: &Error) -> bool {
 async fn put(client: Client, number: usize, bytes: usize, timeout: Duration) -> Result<(), Error> {
     let began = Instant::now();
     loop {
-        match client.put(key(number), vec![number as u8; bytes]).await {
+        match client.put(key(number), incompressible(number, bytes)).await {
             Err(error) if is_disk_full(&error) && began.elapsed() < timeout => {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -133,7 +144,10 @@ async fn fill_and_recover(mebibytes: u64, flags: &[&str], bytes: usize) {
     );
     for number in (1..written).step_by(2) {
         let found = client.get(key(number)).await.expect("a majority runs").value;
-        assert!(found.is_some_and(|found| found.bytes == vec![number as u8; bytes]), "key {number} is lost");
+        assert!(
+            found.is_some_and(|found| found.bytes == incompressible(number, bytes)),
+            "key {number} is lost"
+        );
     }
     cluster.settle().await;
     for node in &mut cluster.nodes {
@@ -179,7 +193,7 @@ async fn a_node_with_free_space_takes_over() {
     .await;
     let client = cluster.client();
     for number in 0..4_000 {
-        let put = client.put(key(number), vec![1; VALUE_BYTES]).await;
+        let put = client.put(key(number), incompressible(number, VALUE_BYTES)).await;
         put.unwrap_or_else(|error| panic!("put {number}: {error}"));
     }
     assert_ne!(cluster.leader().await, leader);

@@ -135,7 +135,7 @@ fn corruption_in_a_read_only_directory_is_reported_and_changes_nothing() {
 #[test]
 fn a_newer_file_is_refused_and_the_directory_is_unchanged() {
     for (at, number, text) in [
-        (8, 2, "snapshot format version is 2, but this binary supports at most 1"),
+        (8, 3, "snapshot format version is 3, but this binary supports at most 2"),
         (12, 1, "snapshot feature set is 1, but this binary supports at most 0"),
         (40, 2, "state version is 2, but this binary supports at most 1"),
     ] {

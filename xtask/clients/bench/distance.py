@@ -59,9 +59,9 @@ class DistantCluster(Cluster):
         self.callback(lambda: subprocess.run(["umount", self.data], check=True))
         self.callback(self.disconnect)
 
-    def start_node(self, name: str) -> None:
+    def start_node(self, name: str, cgroup: pathlib.Path | None = None) -> None:
         with self.network.on(name):
-            super().start_node(name)
+            super().start_node(name, cgroup)
 
     def disconnect(self) -> None:
         """The next cluster has the same addresses, and must not inherit a channel's reconnect backoff."""

@@ -264,7 +264,12 @@ def disk_usage(directory: pathlib.Path) -> int:
 
 
 def measure(
-    root: pathlib.Path, store: Store, tls: Certificates, workload: Workload, has_slow_disk: bool, report: Report
+    root: pathlib.Path,
+    store: Store,
+    tls: Certificates,
+    workload: Workload,
+    has_slow_disk: bool,
+    report: Report,
 ) -> None:
     quota = f"--quota-backend-bytes={round((8 + 4 * workload.gigabytes) * 1e9)}"
     # etcd keeps its entries in memory until a snapshot, and those of the bulk writes are large.

@@ -373,14 +373,17 @@ class Bench:
         for values, number in itertools.product(self.options.values, range(self.options.rounds)):
             for store in reversed(self.stores) if number % 2 else self.stores:
                 workload = Workload(samples, size, is_random=values == "random")
-                measure(self.root, store, self.tls, workload, has_slow_disk, functools.partial(report, store, values))
+                add = functools.partial(report, store, values)
+                measure(self.root, store, self.tls, workload, has_slow_disk, add)
 
     def can_limit_disk(self) -> bool:
         try:
             with slow_disk(self.root):
                 return True
         except OSError as error:
-            self.notes.append(f"The slow disk was SKIPPED. It needs root, and TMPDIR on a block device: {error}")
+            self.notes.append(
+                f"The slow disk was SKIPPED. It needs root, and TMPDIR on a block device: {error}"
+            )
             return False
 
 

@@ -23,7 +23,7 @@ use super::store::{put, put_request, range, range_request};
 use super::watches::{create, open, send, watch_from};
 use super::{Cluster, Failed, Grpc, eventually, grpc_error};
 use crate::cluster::{Node, WAIT_TIMEOUT};
-use crate::full_disks::SmallDisk;
+use crate::full_disks::{SmallDisk, incompressible};
 use crate::testkit::frames::{
     END_HEADERS, END_STREAM, GOAWAY, HEAD_BYTES, HEADERS, Head, PREFACE, SETTINGS, frame, hpack_string,
 };
@@ -242,7 +242,7 @@ async fn a_member_whose_disk_alone_is_full_takes_no_etcd_clients_until_it_has_sp
     let fill = async {
         let client = cluster.client();
         for number in 0..1000 {
-            client.put(format!("filler/{number}"), vec![1; 60_000]).await.unwrap();
+            client.put(format!("filler/{number}"), incompressible(number, 60_000)).await.unwrap();
         }
     };
     let read_until_refused = async { while range(&grpc, range_request("key", "")).await.is_ok() {} };
@@ -271,7 +271,7 @@ async fn a_member_without_space_for_the_leaders_snapshot_takes_no_etcd_clients()
     cluster.nodes[0].kill();
     let client = cluster.client_through(&[1, 2]);
     for number in 0..400 {
-        client.put(format!("filler/{number}"), vec![1; 100_000]).await.unwrap();
+        client.put(format!("filler/{number}"), incompressible(number, 100_000)).await.unwrap();
     }
     cluster.nodes[0].start();
     cluster.nodes[0].wait_for_log("takes no etcd clients, because its disk is full").await;

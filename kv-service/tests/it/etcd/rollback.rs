@@ -68,7 +68,8 @@ async fn only_the_etcd_snapshot_rpc_uses_etcd_format_and_both_formats_restore_al
 async fn the_directory_of_a_stopped_member_converts_with_its_last_write() {
     let mut cluster = Cluster::start_with(2, &["--snapshot-bytes", "32KiB", "--snapshot-every", "1"]);
     let client = cluster.client();
-    client.put("first", vec![7; 100_000]).await.unwrap();
+    let value = crate::full_disks::incompressible(0, 100_000);
+    client.put("first", &value).await.unwrap();
     let (dir, file) = (cluster.nodes[0].dir.clone(), cluster.scratch().join("converted"));
     let has_snapshot =
         async || (cluster.nodes[0].wait_for_status().await.log.snapshot_index > 0).then_some(());
@@ -96,8 +97,8 @@ async fn the_directory_of_a_stopped_member_converts_with_its_last_write() {
     assert!(directory::contents(&dir) == before);
 
     for (path, bytes) in before.iter().filter_map(|(path, bytes)| Some((path, bytes.clone()?))) {
-        if let Some(at) = bytes.windows(1000).position(|found| found == [7; 1000]) {
-            fs::write(path, [&bytes[..at], &[8], &bytes[at + 1..]].concat()).unwrap();
+        if let Some(at) = bytes.windows(1000).position(|found| found == &value[1000..2000]) {
+            fs::write(path, [&bytes[..at], &[!bytes[at]], &bytes[at + 1..]].concat()).unwrap();
         }
     }
     convert(&dir, &file, "kvd", None).fails(8, &["damaged"]);
