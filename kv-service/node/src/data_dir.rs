@@ -83,6 +83,8 @@ pub struct DataDirectory<F: Fs = StdFs> {
     fs: F,
     path: PathBuf,
     lock: Arc<F::Lock>,
+    /// The first cluster version whose snapshots are compressed.
+    compressed_from: u32,
 }
 
 /// Whether a node may have peers that can replace a lost snapshot. The caller must supply this
@@ -193,7 +195,15 @@ impl<F: Fs> DataDirectory<F> {
             }
             _ => io_error("open the lock file", &file, "choose a directory that this user can write")(source),
         })?;
-        Ok(Self { fs, path: path.to_owned(), lock: Arc::new(lock) })
+        let compressed_from = format::COMPRESSED_SNAPSHOTS_VERSION;
+        Ok(Self { fs, path: path.to_owned(), lock: Arc::new(lock), compressed_from })
+    }
+
+    /// Writes only uncompressed snapshots. The length of a compressed one depends on the random secrets and salts in the
+    /// state, so a simulation could not be repeated from its seed.
+    #[must_use]
+    pub fn without_compression(self) -> Self {
+        Self { compressed_from: u32::MAX, ..self }
     }
 
     pub const fn fs(&self) -> &F {
@@ -207,7 +217,12 @@ impl<F: Fs> DataDirectory<F> {
     /// Runs slow disk work on a blocking thread, so that the caller's thread keeps answering probes and signals. If the
     /// future is dropped, the directory stays locked until the work ends.
     pub async fn run_blocking<T: Send + 'static>(&self, work: impl FnOnce(&Self) -> T + Send + 'static) -> T {
-        let directory = Self { fs: self.fs.clone(), path: self.path.clone(), lock: Arc::clone(&self.lock) };
+        let directory = Self {
+            fs: self.fs.clone(),
+            path: self.path.clone(),
+            lock: Arc::clone(&self.lock),
+            compressed_from: self.compressed_from,
+        };
         match spawn_blocking(move || work(&directory)).await {
             Ok(output) => output,
             Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
@@ -293,7 +308,7 @@ impl<F: Fs> DataDirectory<F> {
         };
         let lost_through = recovered.starts_after(newest.last).then_some(recovered.base);
         let (mut snapshots, snapshot_report) = scan.repair(sinks.snapshots.clone());
-        snapshots.compress_from(format::COMPRESSED_SNAPSHOTS_VERSION);
+        snapshots.compress_from(self.compressed_from);
         let fs = self.fs.clone();
         log.reserve().count_reusable(move || raft_snapshot::reusable_bytes(&snapshot_dir, &fs));
         let findings = Findings { log: report, snapshots: snapshot_report, lost_through };

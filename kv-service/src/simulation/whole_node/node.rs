@@ -412,7 +412,7 @@ impl Host for SimHost {
     type Snapshots = Stores;
 
     fn lock(&self, dir: &Path) -> Result<DataDirectory<SimFs>, DataDirError> {
-        DataDirectory::lock_on(self.fs.clone(), dir)
+        DataDirectory::lock_on(self.fs.clone(), dir).map(DataDirectory::without_compression)
     }
 
     fn spawn_stores(

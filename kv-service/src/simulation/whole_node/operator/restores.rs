@@ -232,7 +232,8 @@ impl Operator<'_> {
         let meta =
             SnapshotMeta { last, configuration_index: last.index, configuration: Some(configuration.into()) };
         let hard_state = HardState { cluster_id: Some(cluster), current_term: TERM, voted_for: Some(id) };
-        let directory = DataDirectory::lock_on(node.fs.clone(), &node.config.dir).unwrap();
+        let directory =
+            DataDirectory::lock_on(node.fs.clone(), &node.config.dir).unwrap().without_compression();
         write_first_snapshot(&directory, &node.config.log, hard_state, meta, store.freeze()).unwrap();
         directory.side_files().try_store(SmallFile::RestorePending, &Some(floor)).unwrap();
         directory.add_format(FORMAT).unwrap();

@@ -406,7 +406,8 @@ impl Operator<'_> {
         members.iter().for_each(|machine| self.wipe(*machine));
         for &machine in &members {
             let node = &self.world.nodes[machine];
-            let directory = DataDirectory::lock_on(node.fs.clone(), &node.config.dir).unwrap();
+            let directory =
+                DataDirectory::lock_on(node.fs.clone(), &node.config.dir).unwrap().without_compression();
             write_state(&directory, &node.config.log, store.stats().applied_index, store.freeze()).unwrap();
             let peer_address = node.config.network.peer_address.to_string();
             Seed { digest: "file".to_owned(), token: None, peer_address, join: join.clone(), floor }
