@@ -66,6 +66,7 @@ class Workload:
         self.counts = {resource: round(count * scale) for resource, count in OBJECTS.items()}
         self.writes_per_period = round(sum(WRITES_PER_SECOND.values()) * PERIOD_SECONDS * scale)
         self.random = random.Random(1)
+        self.puts = 0
         self.bytes_put = 0
 
     def randomise(self, part: bytes) -> bytes:
@@ -85,6 +86,7 @@ class Workload:
         samples = self.samples[resource]
         key = f"/registry/{resource}/team-{number // 20:05}/application-{number:010}".encode()
         value = self.value(samples[number % len(samples)])
+        self.puts += 1
         self.bytes_put += len(key) + len(value)
         return {"key": key, "value": value}
 

@@ -5,6 +5,7 @@ holds two copies of the store instead of three.
 """
 
 import contextlib
+import dataclasses
 import itertools
 import os
 import pathlib
@@ -20,7 +21,7 @@ from typing import Literal
 import grpc  # type: ignore[import-untyped]
 from bench import footprint
 from bench.cluster import Certificates, Cluster, Store, free_address, kill
-from bench.footprint import CALLERS, NODE, Client
+from bench.footprint import CALLERS, NODE, PUTS_PER_FILL, Client
 from bench.lease_updates import UPDATES_PER_BATCH, lease_puts
 from bench.slow_disk import BYTES_PER_SECOND, slow_disk
 from harness.json_client import Failure
@@ -30,6 +31,7 @@ Report = Callable[[str, float, Unit], None]
 
 LEARNER = "n2"
 UPDATES = "lease-updates"
+SNAPSHOT_THREAD = "raft-snapshot"
 # A cluster of 100,000 Nodes stores about 32 GB.
 LEASES_PER_GB = 3_125
 # Memory and disk usage are sampled after this many puts.
@@ -47,6 +49,22 @@ SLOW = f"{BYTES_PER_SECOND // 1_000_000} MB/s disk"
 OUTAGE_SECONDS = 60
 STEP_TIMEOUT = 1_800
 POLL_SECONDS = 0.1
+
+
+@dataclasses.dataclass(frozen=True)
+class Work:
+    """Writes, and the server's CPU time apart from snapshots, which are too rare to fall evenly into a measurement."""
+
+    puts: int
+    bytes_put: int
+    cpu_seconds: float
+
+    def since(self, earlier: "Work") -> "Work":
+        return Work(
+            puts=self.puts - earlier.puts,
+            bytes_put=self.bytes_put - earlier.bytes_put,
+            cpu_seconds=self.cpu_seconds - earlier.cpu_seconds,
+        )
 
 
 class Workload(footprint.Workload):
@@ -77,6 +95,9 @@ class Run:
         # The bytes that the workload had put at the newest snapshot, and that snapshot's cost per byte of its cycle.
         self.cycle_start = 0
         self.snapshot_seconds_per_byte = 0.0
+        self.bulk_work = Work(puts=0, bytes_put=0, cpu_seconds=0)
+        self.peak_anonymous = 0
+        self.peak_disk = 0
 
     def connect(self) -> Client:
         client = Client(self.cluster.clients[NODE], self.tls.credentials())
@@ -94,26 +115,44 @@ class Run:
             self.client.send("kv/compaction", revision=revision, physical=True).result()
 
     def fill(self) -> None:
+        """Writes and rewrites the objects. The last period is timed, so it runs without lease updates."""
         self.client.fill(lease_puts(self.workload.leases))
-        anonymous = 0
-        disk = 0
         with self.lease_updates("bulk writes"):
-            while next(self.batches) <= PERIODS:
-                anonymous = max(anonymous, self.cluster.memory_bytes(NODE, "RssAnon"))
-                disk = max(disk, disk_usage(self.cluster.data / NODE))
+            self.write_periods(PERIODS)
         self.cluster.settle()
+        began = self.work()
+        self.write_periods(PERIODS + 1)
+        self.cluster.settle()
+        self.bulk_work = self.work().since(began)
         self.report("peak RSS", self.cluster.memory_bytes(NODE, "VmHWM"), "bytes")
-        self.report("peak anonymous memory", anonymous, "bytes")
-        self.report("peak disk usage", max(disk, disk_usage(self.cluster.data / NODE)), "bytes")
+        self.report("peak anonymous memory", self.peak_anonymous, "bytes")
+        self.report("peak disk usage", self.peak_disk, "bytes")
+
+    def write_periods(self, until: int) -> None:
+        """Writes until this many periods have ended, and samples the peaks."""
+        for period in self.batches:
+            self.peak_anonymous = max(self.peak_anonymous, self.cluster.memory_bytes(NODE, "RssAnon"))
+            self.peak_disk = max(self.peak_disk, disk_usage(self.cluster.data / NODE))
+            if period == until:
+                return
+
+    def work(self) -> Work:
+        cpu_seconds = self.cluster.cpu_seconds() - self.cluster.thread_cpu_seconds(NODE, SNAPSHOT_THREAD)
+        return Work(puts=self.workload.puts, bytes_put=self.workload.bytes_put, cpu_seconds=cpu_seconds)
+
+    def report_cpu(self, what: str, work: Work) -> None:
+        """Adds these writes' share of the next snapshot."""
+        cpu_seconds = work.cpu_seconds + work.bytes_put * self.snapshot_seconds_per_byte
+        self.report(f"CPU time per {what}, with snapshots", cpu_seconds / work.puts, "seconds")
 
     def write_until_snapshot(self) -> None:
         previous = self.cluster.newest_snapshot(NODE)
-        cpu_before = self.cluster.thread_cpu_seconds(NODE, "raft-snapshot")
+        cpu_before = self.cluster.thread_cpu_seconds(NODE, SNAPSHOT_THREAD)
         while self.cluster.newest_snapshot(NODE) == previous:
             next(self.batches)
         self.cycle_start = self.workload.bytes_put
         if cycle_bytes := self.cycle_bytes():
-            cpu = self.cluster.thread_cpu_seconds(NODE, "raft-snapshot") - cpu_before
+            cpu = self.cluster.thread_cpu_seconds(NODE, SNAPSHOT_THREAD) - cpu_before
             self.snapshot_seconds_per_byte = cpu / cycle_bytes
 
     def cycle_bytes(self) -> int:
@@ -138,16 +177,12 @@ class Run:
             raise Failure(f"the node took a snapshot before {share:.0%} of its cycle")
 
     def time_updates(self) -> None:
-        """Times updates like the API server's, and adds their share of the next snapshot."""
-        bytes_before = self.workload.bytes_put
-        cpu_before = self.cluster.cpu_seconds()
-        count = min(TIMED_UPDATES, self.workload.writes_per_period)
-        puts = itertools.islice(self.workload.period(), count)
+        """Times conditional updates like the API server's, each in a request of its own."""
+        began = self.work()
+        puts = itertools.islice(self.workload.period(), TIMED_UPDATES)
         while batch := list(itertools.islice(puts, CALLERS)):
             self.client.update(batch)
-        cpu = self.cluster.cpu_seconds() - cpu_before
-        snapshot_cpu = (self.workload.bytes_put - bytes_before) * self.snapshot_seconds_per_byte
-        self.report("CPU time per update, with snapshots", (cpu + snapshot_cpu) / count, "seconds")
+        self.report_cpu("single update", self.work().since(began))
 
     def restart(self, when: str, cgroup: pathlib.Path | None = None) -> None:
         revision = self.client.revision()
@@ -280,6 +315,7 @@ def measure(
             run = Run(cluster, tls, workload, report)
             run.fill()
             run.write_until_snapshot()
+            run.report_cpu(f"update in transactions of {PUTS_PER_FILL}", run.bulk_work)
             # kubeadm's snapshot count.
             cluster.flags = [quota, "--snapshot-count=10000"]
             run.restart("right after a snapshot")
