@@ -64,13 +64,12 @@ impl<S: SnapshotStore> SnapshotStore for EarlyLoading<S> {
         let (sender, chunks) = sync_channel(QUEUED_CHUNKS);
         let (state, claim) = Claim::new();
         let file = Arriving { chunks, chunk: io::Cursor::default() };
-        let allowed = Allowed { remaining: max_body_bytes, memory: Arc::clone(&self.memory) };
         let length = offer.info.length;
-        let activity = Arc::clone(self.memory.activity());
+        let memory = Arc::clone(&self.memory);
         let run = move || {
-            activity.early_loads.fetch_add(1, Relaxed);
-            load(file, length, allowed, state);
-            activity.early_loads.fetch_sub(1, Relaxed);
+            memory.activity().early_loads.fetch_add(1, Relaxed);
+            load(file, length, max_body_bytes, &memory, state);
+            memory.activity().early_loads.fetch_sub(1, Relaxed);
         };
         // If the thread cannot start, the dropped channels end the load.
         drop(thread::Builder::new().name("kv-load".into()).spawn(run));
@@ -111,9 +110,11 @@ impl<S: SnapshotStore> SnapshotStore for EarlyLoading<S> {
     }
 }
 
-fn load(mut file: Arriving, length: u64, allowed: Allowed, offer: Offer) {
+fn load(mut file: Arriving, length: u64, max_body_bytes: u64, memory: &Memory, offer: Offer) {
     let body = arriving_body(&mut file, length, raft_snapshot::Options::default());
-    let state = body.ok().and_then(|body| Preloaded::read_without_waiting(&mut Limited { body, allowed }));
+    let state = body.ok().and_then(|body| {
+        Preloaded::read_without_waiting(&mut Limited { body, remaining: max_body_bytes, memory })
+    });
     let Some(state) = state else { return };
     // The chunks end when the sink is dropped, after it has verified the file.
     if io::copy(&mut file, &mut io::sink()).is_ok() {
@@ -160,24 +161,19 @@ impl Read for Arriving {
     }
 }
 
-/// How much more of the body a load may read.
-struct Allowed {
-    remaining: u64,
-    memory: Arc<Memory>,
-}
-
 /// A body that fails once it exceeds its limit, or memory is short. One chunk of a compressed file can hold gigabytes, so
 /// the chunks cannot be checked instead.
-struct Limited<R> {
+struct Limited<'a, R> {
     body: R,
-    allowed: Allowed,
+    remaining: u64,
+    memory: &'a Memory,
 }
 
-impl<R: Read> Read for Limited<R> {
+impl<R: Read> Read for Limited<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.body.read(buffer)?;
-        match self.allowed.remaining.checked_sub(count as u64) {
-            Some(remaining) if !self.allowed.memory.is_under_pressure() => self.allowed.remaining = remaining,
+        match self.remaining.checked_sub(count as u64) {
+            Some(remaining) if !self.memory.is_under_pressure() => self.remaining = remaining,
             _ => return Err(io::ErrorKind::OutOfMemory.into()),
         }
         Ok(count)
