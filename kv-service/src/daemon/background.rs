@@ -115,7 +115,7 @@ async fn run_tasks(
         boxed(service.track_lifecycle()),
         boxed(service.monitor_elections()),
         boxed(service.publish_profile()),
-        boxed(service.measure_round_trips()),
+        boxed(service.ping_peers()),
         boxed(service.detect_divergence()),
         boxed(service.run_memory_control()),
         boxed(service.seek_leadership()),

@@ -529,7 +529,7 @@ pub(crate) const PEER_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for the leader to handle a new node's claim to a reserved member id. The claiming node waits longer.
 pub(crate) const CLAIM_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Interval and timeout for the pings that measure peer round-trip times.
+/// Interval and timeout for the pings that measure peer round-trip times and compare clocks.
 pub(crate) const PEER_PING_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The number of election timeouts without a leader after which the node requests the status of the other

@@ -5,6 +5,7 @@ pub(super) mod backups;
 pub(super) mod divergence;
 pub(crate) mod members;
 pub(super) mod memory;
+mod pings;
 pub(super) mod preference;
 pub(crate) mod removal;
 pub(crate) mod upgrade;

@@ -24,7 +24,7 @@ use super::reply::{CallId, Reply, ReplySink, ServiceResponse};
 use super::request::millis_until;
 use super::{Caller, Request, RequestContext, Service, StatusMessage, Use};
 use crate::limits::top::PEER_COUNTS_TIMEOUT;
-use crate::limits::{CLAIM_TIMEOUT, PEER_PING_INTERVAL, PEER_STATUS_TIMEOUT};
+use crate::limits::{CLAIM_TIMEOUT, PEER_STATUS_TIMEOUT};
 use crate::membership::roster::{Applicant, Edit};
 use crate::node::bootstrap::GREETING_TIMEOUT;
 use crate::node::calls::{Handler, Message, Origin, Responder, Verdict, call_once};
@@ -50,7 +50,7 @@ pub(super) enum PeerRequest {
     Claim(Applicant),
     /// Changes a member. The tail of the response is an [`EditResult`](crate::membership::roster::EditResult).
     Edit { deadline_ms: u32, user: UserId, edit: Edit },
-    /// Measures the round-trip time. Every release replies with a refusal, which is enough for timing.
+    /// Measures the round-trip time. The tail of the response is the node's system time, or empty from release 0.1.10.
     Ping,
     /// Requests the counts for `kvctl top`, which are the tail of the response.
     Counts,
@@ -200,6 +200,7 @@ impl Handler for Service {
                 let reply = reply(deadline, false);
                 spawn(async move { reply.send_when_ready(service.handle_edit(&edit, user, deadline)).await });
             }
+            Ok(PeerRequest::Ping) => reply(began, false).send(self.ping_response()),
             Ok(PeerRequest::Counts) if is_member => {
                 let reply = reply(began + PEER_COUNTS_TIMEOUT, false);
                 self.workers().spawn(async move { reply.send(service.counts_response()) });
@@ -262,32 +263,6 @@ impl Service {
                 reply(deadline, false).send(self.refused(Refusal::BadRequest(BadRequest::Command(error))));
                 Submitted::done()
             }
-        }
-    }
-
-    /// Measures the round-trip time to each peer at intervals, until the future is dropped.
-    pub(crate) async fn measure_round_trips(&self) {
-        loop {
-            sleep(PEER_PING_INTERVAL).await;
-            let mut pings = JoinSet::new();
-            for (id, statistics) in self.parts.forwarder.peers.all() {
-                let calls = self.parts.forwarder.calls.clone();
-                pings.spawn(async move {
-                    let ping = || {
-                        calls.call(
-                            id,
-                            None,
-                            PeerRequest::Ping.encode(Bytes::new()),
-                            sleep(PEER_PING_INTERVAL),
-                        )
-                    };
-                    // Do not time the first ping, which may have to open the stream.
-                    ping().await?;
-                    let began = Instant::now();
-                    ping().await.map(|_| statistics.round_trips.record(began.elapsed()))
-                });
-            }
-            while pings.join_next().await.is_some() {}
         }
     }
 

@@ -1,10 +1,12 @@
 //! Wall-clock timestamps for revisions and the continuous backup, guarded against a wrong system clock.
 //!
-//! The node checks the system clock against its monotonic clock and against the clock of a backup target, if any. While either
-//! disagrees, the node issues no timestamps, so a read or a restore at those seconds fails instead of choosing the
-//! wrong state. A difference that persists for `ACCEPT_AFTER` is accepted.
+//! If the clocks of most members contradict the system clock, the node follows theirs. It checks the result against its
+//! monotonic clock and against the clock of a backup target, if any. While either disagrees, the node issues no
+//! timestamps, so a read or a restore at those seconds fails instead of choosing the wrong state. A difference that
+//! persists for `ACCEPT_AFTER` is accepted.
 
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -38,6 +40,8 @@ pub struct WallClock {
 
 #[derive(Debug)]
 struct State {
+    /// What the node adds to its system clock in order to agree with most members.
+    correction_ms: i64,
     /// The accepted offset of the system clock from the monotonic clock.
     offset: i64,
     /// The offset after a step that is not accepted yet, and when the step happened.
@@ -78,13 +82,36 @@ fn millis(time: Time) -> i64 {
 impl WallClock {
     pub fn new(system: SystemClock, monotonic: Clock) -> Self {
         let offset = system().cast_signed() - millis(monotonic.now());
-        let state = State { offset, step: None, verdict: Verdict::Unchecked, last_ms: 0 };
+        let state = State { correction_ms: 0, offset, step: None, verdict: Verdict::Unchecked, last_ms: 0 };
         Self { system, monotonic, state: Arc::new(Mutex::new(state)) }
     }
 
-    /// The raw system time. Never base an irreversible decision on it.
-    pub fn unchecked_ms(&self) -> u64 {
+    /// The system time without a correction, which is what members compare. Corrected times would confirm each other.
+    pub fn own_ms(&self) -> u64 {
         (self.system)()
+    }
+
+    /// The corrected system time, even right after a step. Never base an irreversible decision on it.
+    pub fn unchecked_ms(&self) -> u64 {
+        self.own_ms().saturating_add_signed(self.state.lock().correction_ms)
+    }
+
+    /// Follows the majority of `members`, and returns the correction if it has changed by more than the tolerance.
+    ///
+    /// Each of `leads` bounds how far one member's clock is ahead of this node's, in milliseconds. A member that is
+    /// missing could show any time, so the correction moves only as far as the others prove.
+    pub fn record_members(&self, leads: &[RangeInclusive<i64>], members: usize) -> Option<i64> {
+        let mut lower_bounds: Vec<_> = leads.iter().map(|lead| *lead.start()).collect();
+        let mut upper_bounds: Vec<_> = leads.iter().map(|lead| *lead.end()).collect();
+        lower_bounds.sort_unstable();
+        upper_bounds.sort_unstable();
+        let at_least = *lower_bounds.iter().nth_back(members / 2)?;
+        let at_most = *upper_bounds.get(members / 2)?;
+        let mut state = self.state.lock();
+        let previous = state.correction_ms;
+        let needed = previous.max(at_least).min(at_most);
+        state.correction_ms = if needed.unsigned_abs() > TOLERANCE_MS { needed } else { 0 };
+        (state.correction_ms.abs_diff(previous) > TOLERANCE_MS).then_some(state.correction_ms)
     }
 
     /// The current time, or `None` while the clocks contradict each other.
@@ -139,7 +166,7 @@ impl WallClock {
         let mut state = self.state.lock();
         loop {
             let before = self.monotonic.now();
-            let system = (self.system)().cast_signed();
+            let system = self.own_ms().cast_signed().saturating_add(state.correction_ms);
             let now = self.monotonic.now();
             // Retry if the thread was suspended between the readings, which would look like a clock step.
             if millis(now).abs_diff(millis(before)) <= STEP_MS / 10 {
@@ -169,7 +196,7 @@ impl State {
     }
 
     const fn accept(&mut self, offset: i64, verdict: Verdict) {
-        *self = Self { offset, step: None, verdict, last_ms: 0 };
+        *self = Self { correction_ms: self.correction_ms, offset, step: None, verdict, last_ms: 0 };
     }
 
     fn accepted_ms(&self, now: Time) -> Option<u64> {
@@ -235,6 +262,48 @@ mod tests {
         clock.record_comparison(true, false);
         assert_eq!(clock.now_ms(), Some(HOUR));
         assert!(clock.is_confirmed());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_steadily_wrong_clock_follows_the_majority() {
+        let (clock, start) = clock(9 * HOUR);
+        let lead = -8 * HOUR.cast_signed();
+        assert_eq!(
+            clock.record_members(&[0..=0, lead..=lead], 3),
+            None,
+            "either clock could be the wrong one"
+        );
+        assert_eq!(clock.record_members(&[0..=0, lead..=lead, lead - 9..=lead - 5], 3), Some(lead));
+        assert_eq!((clock.now_ms(), clock.own_ms()), (None, 9 * HOUR));
+        advance(ACCEPT_AFTER).await;
+        assert_eq!(clock.now_ms(), Some(HOUR + 60_000));
+
+        clock.record_members(&[0..=0, lead..=lead], 3);
+        clock.record_members(&[0..=0], 3);
+        assert_eq!(clock.now_ms(), Some(HOUR + 60_000), "members that are down change nothing");
+
+        start.store(HOUR, Ordering::Relaxed);
+        assert_eq!(clock.now_ms(), None);
+        assert_eq!(clock.record_members(&[0..=0, -3..=-1], 3), Some(0));
+        assert_eq!(clock.now_ms(), Some(HOUR + 60_000));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_minority_a_slow_response_or_a_small_difference_corrects_nothing() {
+        let far = 60_000..=60_001;
+        for (leads, members) in [
+            (vec![0..=0, far.clone()], 2),
+            (vec![0..=0, 0..=1, far.clone()], 3),
+            (vec![0..=0, -60_001..=-60_000, far.clone()], 3),
+            (vec![0..=0, 0..=1, far.clone(), far.clone()], 4),
+            (vec![0..=0, far.clone(), far], 5),
+            (vec![0..=0, -2900..=100, -2900..=100], 3),
+            (vec![0..=0, 1500..=1501, 1500..=1501], 3),
+        ] {
+            let (clock, _) = clock(HOUR);
+            clock.record_members(&leads, members);
+            assert_eq!(clock.now_ms(), Some(HOUR), "{leads:?} of {members}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

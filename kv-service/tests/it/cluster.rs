@@ -239,3 +239,13 @@ pub(crate) fn env_number(variable: &str, default: u64) -> u64 {
 pub(crate) fn touch(path: &Path) {
     File::create(path).expect("a file in the test's directory");
 }
+
+/// Shifts the system clock of `program` by the offset in `file`, such as `+1h`. The program rereads it each second.
+pub(crate) fn fake_clock(program: &mut Command, file: &Path) {
+    // The wrapper would stay as the parent, so it only names its library.
+    let mut wrapper = Command::new(crate::testkit::programs::require("faketime"));
+    let output = wrapper.args(["-m", "-f", "+0", "printenv", "LD_PRELOAD"]).output().expect("faketime runs");
+    program.env("LD_PRELOAD", String::from_utf8_lossy(&output.stdout).trim());
+    program.env("FAKETIME_TIMESTAMP_FILE", file);
+    program.envs([("FAKETIME_CACHE_DURATION", "1"), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")]);
+}

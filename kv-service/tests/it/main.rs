@@ -7,6 +7,7 @@ mod bootstrap;
 mod browser;
 mod browsing;
 mod certificates;
+mod clocks;
 mod cluster;
 mod compressed_snapshots;
 mod configuration;

@@ -27,7 +27,7 @@ use std::time::Instant;
 use kv_client::{Client, Context, Options};
 use tempfile::TempDir;
 
-use crate::cluster::{Node, WAIT_TIMEOUT, eventually, kvctl, kvd};
+use crate::cluster::{Node, WAIT_TIMEOUT, eventually, fake_clock, kvctl, kvd};
 use crate::operator::CommandOutput;
 use crate::testkit::addresses::unique_host;
 use crate::testkit::programs;
@@ -86,12 +86,7 @@ impl Site {
 
     fn command(&self, mut program: Command, arguments: &str) -> Command {
         if self.has_fake_clock {
-            // The wrapper would stay as the parent, so it only names its library.
-            let mut wrapper = Command::new(programs::require("faketime"));
-            let library = wrapper.args(["-m", "-f", "+0", "printenv", "LD_PRELOAD"]).output().unwrap().stdout;
-            program.env("LD_PRELOAD", String::from_utf8(library).unwrap().trim());
-            program.env("FAKETIME_TIMESTAMP_FILE", self.path("clock"));
-            program.envs([("FAKETIME_CACHE_DURATION", "1"), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")]);
+            fake_clock(&mut program, &self.path("clock"));
         }
         program.current_dir(self.dir.path()).args(arguments.split(' '));
         program
