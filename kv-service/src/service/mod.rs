@@ -345,8 +345,7 @@ impl Service {
             Body::Watch(query) => self.watch(query, caller, deadline, share, reply),
             Body::StampedRead { .. } | Body::StampedWatch(_) => {
                 // The native protocol passes these as plain requests, with `Caller::wants_stamps`.
-                let undecodable = BadRequest::Undecodable { protocol: ProtocolRange::OURS };
-                reply.send(self.refused(Refusal::BadRequest(undecodable)));
+                reply.send(self.refused_as_undecodable());
             }
             Body::RevisionAt { consistency, time_ms } => {
                 let now_ms = self.parts.shared.clock.wall().now_ms();
@@ -442,6 +441,10 @@ impl Service {
 
     pub(crate) fn refused(&self, refusal: Refusal) -> ServiceResponse {
         self.response(Err(refusal), Bytes::new())
+    }
+
+    fn refused_as_undecodable(&self) -> ServiceResponse {
+        self.refused(Refusal::BadRequest(BadRequest::Undecodable { protocol: ProtocolRange::OURS }))
     }
 
     /// Creates the response to a request that neither reads nor changes the store.

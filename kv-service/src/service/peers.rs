@@ -227,10 +227,7 @@ impl Handler for Service {
                 spawn(async move { service.propose_missing_changes(Some(&password)).await });
             }
             Ok(_) => reply(began, false).send(self.refused(Refusal::NotApplied(Reason::NoMember))),
-            Err(_) => {
-                let bad = BadRequest::Undecodable { protocol: protocol::ProtocolRange::OURS };
-                reply(began, false).send(self.refused(Refusal::BadRequest(bad)));
-            }
+            Err(_) => reply(began, false).send(self.refused_as_undecodable()),
         }
         Submitted::done()
     }
