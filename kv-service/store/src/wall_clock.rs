@@ -279,7 +279,7 @@ mod tests {
         assert_eq!(clock.now_ms(), Some(HOUR + 60_000));
 
         clock.record_members(&[0..=0, lead..=lead], 3);
-        clock.record_members(&[0..=0], 3);
+        clock.record_members(&[0..=0, 0..=0], 5);
         assert_eq!(clock.now_ms(), Some(HOUR + 60_000), "members that are down change nothing");
 
         start.store(HOUR, Ordering::Relaxed);
