@@ -88,6 +88,9 @@ fn test(dir: &Path, bin_dirs: BinDirs<'_>) -> Result<()> {
     retry_until("the cluster version is the newest one", || check_newest_version(&nodes, new))?;
     subcommands::check(&nodes.kvctl(old), "old-to-new", dir).context("old kvctl, new nodes")?;
     check_cluster(&nodes, bin_dirs, &data, &written).context("upgraded cluster")?;
+    nodes.stop(2)?;
+    nodes.expect_no_replacement(2, bin_dirs)?;
+    nodes.start(Binary::plain(new))?;
     incident::play(&nodes.kvctl(new), dir).context("incident after the upgrade")?;
     drop(nodes);
 

@@ -15,12 +15,13 @@ use raft_core::configuration::{ChangeError, Member, MemberChange, MemberRole};
 use raft_core::error::{ProposeError, TransferError};
 use raft_core::node::{Consistency, TransferLeadershipError};
 use raft_core::types::{EntryId, NodeId};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::upgrade::cap_version;
 use crate::node::reconfiguration::{self, ReconfigError};
 use crate::service::Service;
 use crate::service::reply::{Reply, ServiceResponse};
+use crate::service::reporting::status::parse_id;
 use crate::store::Rights;
 use crate::tasks::workers::spawn;
 
@@ -84,7 +85,12 @@ impl Service {
             return Err(self.not_leader(leader));
         }
         let changes: Result<Vec<_>, _> = changes.into_iter().map(core_change).collect();
-        let changes = changes.map_err(Refusal::MembersUnchanged)?;
+        let mut changes = changes.map_err(Refusal::MembersUnchanged)?;
+        for change in &mut changes {
+            if let MemberChange::Put(member) = change {
+                self.check_new_version(member).await;
+            }
+        }
         let restore = self.restore_for(user);
         let user = self.access().describe(user);
         tracing::info!(%user, ?changes, force, "membership change requested");
@@ -100,6 +106,21 @@ impl Service {
         let id = changed.map_err(|error| self.change_refusal(error))?;
         tracing::info!(%user, entry = %id, "membership changed");
         Ok(id)
+    }
+
+    /// Lowers a new member's version to what its node supports, if the node is running. The client may have assumed the
+    /// cluster's version, because a node with a root password shows it no status.
+    async fn check_new_version(&self, member: &mut Member) {
+        let configuration = self.observed.borrow().configuration.clone();
+        if configuration.is_some_and(|configuration| configuration.member(member.id).is_some()) {
+            return;
+        }
+        let status = timeout(self.status_timeout(), self.query_non_member(&member.peer_address)).await;
+        if let Ok(Some(status)) = status
+            && parse_id(&status.node_id) == Some(member.id)
+        {
+            member.newest_version = member.newest_version.min(status.newest_version);
+        }
     }
 
     fn change_refusal<D>(&self, error: ReconfigError<D>) -> Refusal {

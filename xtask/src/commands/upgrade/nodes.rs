@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::retry_until;
+use super::{BinDirs, retry_until};
 use crate::cluster::{Cluster, Goal, Kvctl, Launch, Location, Lock, Node, STATUS_TIMEOUT, STOP_GRACE_PERIOD};
 use crate::command;
 use crate::scratch::KillOnDrop;
@@ -130,6 +130,29 @@ impl Nodes {
         );
         command::run(Command::new("diff").arg("-r").args([&node.data_dir, &copy]))?;
         Ok(std::fs::remove_dir_all(copy)?)
+    }
+
+    /// Checks that an empty node with `old` cannot replace the stopped node, whose data is kept.
+    pub(super) fn expect_no_replacement(
+        &self,
+        position: usize,
+        BinDirs { old, new }: BinDirs<'_>,
+    ) -> Result<()> {
+        let node = &self.cluster.nodes[position];
+        let kept = node.data_dir.with_extension("kept");
+        std::fs::rename(&node.data_dir, &kept)?;
+        let mut command = self.command(node, Binary::plain(old));
+        // With a root password, as from `kvd init`, the node does not tell kvctl its version.
+        command.env("KV_INITIAL_ROOT_HASH", format!("$2a$10${}", ".".repeat(53)));
+        let kvd = KillOnDrop(command.stderr(Stdio::null()).spawn()?);
+        let replaced = self.kvctl(new).run(&["member", "replace", &node.name]);
+        ensure!(
+            replaced.as_ref().is_err_and(|error| error.to_string().contains("upgrade the node first")),
+            "expected the cluster to refuse an old node, but got {replaced:?}"
+        );
+        drop(kvd);
+        std::fs::remove_dir_all(&node.data_dir)?;
+        Ok(std::fs::rename(kept, &node.data_dir)?)
     }
 
     /// Restores a single-node cluster from a backup and starts it.
