@@ -5,6 +5,8 @@
 //! timestamps, so a read or a restore at those seconds fails instead of choosing the wrong state. A difference that
 //! persists for `ACCEPT_AFTER` is accepted.
 
+mod members;
+
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -13,6 +15,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use parking_lot::{Mutex, MutexGuard};
 use raft_core::node::Clock;
 use raft_core::time::Time;
+
+use members::{MemberClocks, Standing};
 
 /// Clocks within this tolerance count as equal. Object stores report only whole seconds.
 pub const TOLERANCE_MS: u64 = 2000;
@@ -40,8 +44,7 @@ pub struct WallClock {
 
 #[derive(Debug)]
 struct State {
-    /// What the node adds to its system clock in order to agree with most members.
-    correction_ms: i64,
+    members: MemberClocks,
     /// The accepted offset of the system clock from the monotonic clock.
     offset: i64,
     /// The offset after a step that is not accepted yet, and when the step happened.
@@ -82,7 +85,13 @@ fn millis(time: Time) -> i64 {
 impl WallClock {
     pub fn new(system: SystemClock, monotonic: Clock) -> Self {
         let offset = system().cast_signed() - millis(monotonic.now());
-        let state = State { correction_ms: 0, offset, step: None, verdict: Verdict::Unchecked, last_ms: 0 };
+        let state = State {
+            members: MemberClocks::default(),
+            offset,
+            step: None,
+            verdict: Verdict::Unchecked,
+            last_ms: 0,
+        };
         Self { system, monotonic, state: Arc::new(Mutex::new(state)) }
     }
 
@@ -93,31 +102,31 @@ impl WallClock {
 
     /// The corrected system time, even right after a step. Never base an irreversible decision on it.
     pub fn unchecked_ms(&self) -> u64 {
-        self.own_ms().saturating_add_signed(self.state.lock().correction_ms)
+        self.own_ms().saturating_add_signed(self.state.lock().members.correction_ms)
     }
 
     /// Follows the majority of `members`, and returns the correction if it has changed by more than the tolerance.
     ///
-    /// Each of `leads` bounds how far one member's clock is ahead of this node's, in milliseconds. A member that is
-    /// missing could show any time, so the correction moves only as far as the others prove.
+    /// Each of `leads` bounds how far one member's clock is ahead of this node's, in milliseconds.
     pub fn record_members(&self, leads: &[RangeInclusive<i64>], members: usize) -> Option<i64> {
-        let mut lower_bounds: Vec<_> = leads.iter().map(|lead| *lead.start()).collect();
-        let mut upper_bounds: Vec<_> = leads.iter().map(|lead| *lead.end()).collect();
-        lower_bounds.sort_unstable();
-        upper_bounds.sort_unstable();
-        let at_least = *lower_bounds.iter().nth_back(members / 2)?;
-        let at_most = *upper_bounds.get(members / 2)?;
-        let mut state = self.state.lock();
-        let previous = state.correction_ms;
-        let needed = previous.max(at_least).min(at_most);
-        state.correction_ms = if needed.unsigned_abs() > TOLERANCE_MS { needed } else { 0 };
-        (state.correction_ms.abs_diff(previous) > TOLERANCE_MS).then_some(state.correction_ms)
+        let (mut state, _) = self.read();
+        let before = state.members;
+        let has_stepped = state.step.is_some();
+        state.members.record(leads, members, has_stepped);
+        let correction_ms = state.members.correction_ms;
+        let change_ms = correction_ms - before.correction_ms;
+        // A step waits in case the earlier time was right, but nothing has ever spoken for this one.
+        if change_ms != 0 && before.standing != Standing::Confirmed && !has_stepped {
+            let offset = state.offset + change_ms;
+            state.accept(offset, Verdict::Unchecked);
+        }
+        (change_ms.unsigned_abs() > TOLERANCE_MS).then_some(correction_ms)
     }
 
     /// The current time, or `None` while the clocks contradict each other.
     pub fn now_ms(&self) -> Option<u64> {
         let (mut state, now) = self.read();
-        if state.step.is_some() {
+        if state.step.is_some() || state.members.standing == Standing::Disputed {
             return None;
         }
         state.last_ms = state.last_ms.max(state.accepted_ms(now)?);
@@ -166,7 +175,7 @@ impl WallClock {
         let mut state = self.state.lock();
         loop {
             let before = self.monotonic.now();
-            let system = self.own_ms().cast_signed().saturating_add(state.correction_ms);
+            let system = self.own_ms().cast_signed().saturating_add(state.members.correction_ms);
             let now = self.monotonic.now();
             // Retry if the thread was suspended between the readings, which would look like a clock step.
             if millis(now).abs_diff(millis(before)) <= STEP_MS / 10 {
@@ -196,7 +205,7 @@ impl State {
     }
 
     const fn accept(&mut self, offset: i64, verdict: Verdict) {
-        *self = Self { correction_ms: self.correction_ms, offset, step: None, verdict, last_ms: 0 };
+        *self = Self { members: self.members, offset, step: None, verdict, last_ms: 0 };
     }
 
     fn accepted_ms(&self, now: Time) -> Option<u64> {
@@ -265,45 +274,44 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_steadily_wrong_clock_follows_the_majority() {
+    async fn a_clock_wrong_at_startup_follows_the_majority() {
         let (clock, start) = clock(9 * HOUR);
         let lead = -8 * HOUR.cast_signed();
-        assert_eq!(
-            clock.record_members(&[0..=0, lead..=lead], 3),
-            None,
-            "either clock could be the wrong one"
-        );
+        assert_eq!(clock.record_members(&[0..=0, lead..=lead], 3), None);
+        assert_eq!(clock.now_ms(), None, "either clock could be the wrong one");
         assert_eq!(clock.record_members(&[0..=0, lead..=lead, lead - 9..=lead - 5], 3), Some(lead));
-        assert_eq!((clock.now_ms(), clock.own_ms()), (None, 9 * HOUR));
-        advance(ACCEPT_AFTER).await;
-        assert_eq!(clock.now_ms(), Some(HOUR + 60_000));
+        assert_eq!((clock.now_ms(), clock.own_ms()), (Some(HOUR), 9 * HOUR));
 
         clock.record_members(&[0..=0, lead..=lead], 3);
-        clock.record_members(&[0..=0, 0..=0], 5);
-        assert_eq!(clock.now_ms(), Some(HOUR + 60_000), "members that are down change nothing");
+        assert_eq!(clock.now_ms(), Some(HOUR), "a member that is down changes nothing");
 
         start.store(HOUR, Ordering::Relaxed);
         assert_eq!(clock.now_ms(), None);
         assert_eq!(clock.record_members(&[0..=0, -3..=-1], 3), Some(0));
+        assert_eq!(clock.now_ms(), Some(HOUR));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_step_that_the_only_reachable_peer_contradicts_yields_no_time() {
+        let (clock, start) = clock(HOUR);
+        let lead = -HOUR.cast_signed();
+        clock.record_members(&[0..=0, 0..=1], 3);
+        start.store(2 * HOUR, Ordering::Relaxed);
+        clock.record_members(&[0..=0, lead..=lead], 3);
+        advance(ACCEPT_AFTER).await;
+        assert_eq!(clock.now_ms(), None);
+        clock.record_members(&[0..=0, lead..=lead, lead..=lead], 3);
         assert_eq!(clock.now_ms(), Some(HOUR + 60_000));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_minority_a_slow_response_or_a_small_difference_corrects_nothing() {
-        let far = 60_000..=60_001;
-        for (leads, members) in [
-            (vec![0..=0, far.clone()], 2),
-            (vec![0..=0, 0..=1, far.clone()], 3),
-            (vec![0..=0, -60_001..=-60_000, far.clone()], 3),
-            (vec![0..=0, 0..=1, far.clone(), far.clone()], 4),
-            (vec![0..=0, far.clone(), far], 5),
-            (vec![0..=0, -2900..=100, -2900..=100], 3),
-            (vec![0..=0, 1500..=1501, 1500..=1501], 3),
-        ] {
-            let (clock, _) = clock(HOUR);
-            clock.record_members(&leads, members);
-            assert_eq!(clock.now_ms(), Some(HOUR), "{leads:?} of {members}");
-        }
+    async fn a_step_of_the_majority_waits_like_any_other() {
+        let (clock, _) = clock(HOUR);
+        clock.record_members(&[0..=0, 0..=1], 3);
+        clock.record_members(&[0..=0, 9000..=9001, 9000..=9001], 3);
+        assert_eq!((clock.now_ms(), clock.ms_ignoring_step()), (None, Some(HOUR)));
+        advance(ACCEPT_AFTER).await;
+        assert_eq!(clock.now_ms(), Some(HOUR + 69_000));
     }
 
     #[tokio::test(start_paused = true)]

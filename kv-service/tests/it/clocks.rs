@@ -39,10 +39,10 @@ fn is_recent(time: SystemTime) -> bool {
 
 #[tokio::test]
 #[ignore = "needs faketime"]
-async fn a_leader_that_starts_with_a_wrong_clock_writes_no_wrong_time() {
+async fn a_leader_that_starts_with_a_wrong_clock_writes_the_time_of_the_others() {
     let cluster = start_with_leader_at("+1h").await;
     cluster.nodes[0].wait_for_log("clock is 3600 s ahead of most members").await;
-    assert!(time_of_a_write(&cluster).await.is_none_or(is_recent));
+    assert!(time_of_a_write(&cluster).await.is_some_and(is_recent));
     assert!(!cluster.nodes[1].log().contains("most members"));
 }
 

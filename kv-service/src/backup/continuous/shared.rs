@@ -168,7 +168,7 @@ impl Shared {
         self.clock.record_comparison(skew_ms <= TOLERANCE_MS, was_skewed);
         let warning = (skew_ms > TOLERANCE_MS).then(|| {
             format!(
-                "is on a server whose clock differs from this node's by {} s, so --to-time can fail or warn: \
+                "is on a server whose clock differs from the cluster's time by {} s, so --to-time can fail or warn: \
                  synchronise both clocks",
                 skew_ms / 1000
             )
