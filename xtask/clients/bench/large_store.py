@@ -95,7 +95,6 @@ class Run:
         # The bytes that the workload had put at the newest snapshot, and that snapshot's cost per byte of its cycle.
         self.cycle_start = 0
         self.snapshot_seconds_per_byte = 0.0
-        self.bulk_work = Work(puts=0, bytes_put=0, cpu_seconds=0)
         self.peak_anonymous = 0
         self.peak_disk = 0
 
@@ -114,8 +113,8 @@ class Run:
                 yield period
             self.client.send("kv/compaction", revision=revision, physical=True).result()
 
-    def fill(self) -> None:
-        """Writes and rewrites the objects. The last period is timed, so it runs without lease updates."""
+    def fill(self) -> Work:
+        """Writes and rewrites the objects. Returns the work of the last period, which has no lease updates."""
         self.client.fill(lease_puts(self.workload.leases))
         with self.lease_updates("bulk writes"):
             self.write_periods(PERIODS)
@@ -123,10 +122,11 @@ class Run:
         began = self.work()
         self.write_periods(PERIODS + 1)
         self.cluster.settle()
-        self.bulk_work = self.work().since(began)
+        last_period = self.work().since(began)
         self.report("peak RSS", self.cluster.memory_bytes(NODE, "VmHWM"), "bytes")
         self.report("peak anonymous memory", self.peak_anonymous, "bytes")
         self.report("peak disk usage", self.peak_disk, "bytes")
+        return last_period
 
     def write_periods(self, until: int) -> None:
         """Writes until this many periods have ended, and samples the peaks."""
@@ -313,9 +313,9 @@ def measure(
     try:
         with cluster:
             run = Run(cluster, tls, workload, report)
-            run.fill()
+            bulk_work = run.fill()
             run.write_until_snapshot()
-            run.report_cpu(f"update in transactions of {PUTS_PER_FILL}", run.bulk_work)
+            run.report_cpu(f"update in transactions of {PUTS_PER_FILL}", bulk_work)
             # kubeadm's snapshot count.
             cluster.flags = [quota, "--snapshot-count=10000"]
             run.restart("right after a snapshot")
